@@ -204,6 +204,8 @@ APPENDS_IN_FLIGHT_MAX = 8
 """The unanswered AppendRequests per peer, which is the depth of the replication pipeline."""
 EVENTUAL_BATCH_WRITES_MAX: Final = 1_024
 SNAPSHOT_CHUNK_SIZE_BYTES: Final = 48 * 1024
+SNAPSHOT_STEP_SIZE_BYTES: Final = 4 * 1024 * 1024
+"""The rows of a snapshot that one transaction of the store writes or deletes while no flush is running."""
 SNAPSHOTS_SENT_AT_ONCE_MAX: Final = 2
 """The snapshots that one node sends at a time. Each pins a read transaction and the log entries after it."""
 LOG_TAIL_SIZE_BYTES_MAX: Final = 16 * 1024 * 1024

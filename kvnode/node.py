@@ -105,6 +105,8 @@ class Node:
             membership.addresses,
             OnTick(storage.space.tick),
             storage.catch_up,
+            storage.sweeper,
+            OnTick(peers.snapshots.discard_abandoned),
             storage.compaction,
             membership.controller,
             membership.split_restore,

@@ -29,6 +29,9 @@ EVENTUAL: Final[int] = kv_pb2.CONSISTENCY_EVENTUAL
 SESSION: Final[int] = kv_pb2.CONSISTENCY_SESSION
 BOUNDED: Final[int] = kv_pb2.CONSISTENCY_BOUNDED
 
+LOCAL_PREFIX: Final = b"l"
+"""The key prefix of local rows, which belong to one replica and which a snapshot does not replace."""
+
 
 class Value:
     """The base class of immutable value objects on the request path.

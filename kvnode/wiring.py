@@ -80,11 +80,11 @@ from kvnode.runtime.pacer import BACKUP_SHARE, FLUSH_SHARE, SNAPSHOT_SHARE, Pace
 from kvnode.runtime.prefetch import Prefetcher
 from kvnode.runtime.shard_gc import ShardGc
 from kvnode.runtime.space import Space
+from kvnode.runtime.sweeper import Sweeper
 from kvnode.runtime.wal_replay import PEERS_RECORD, Identity, Recovered, replay
 from kvnode.runtime.work_queue import WorkQueue
 from kvnode.storage import data_format
 from kvnode.storage.records import NodeRecord
-from kvnode.storage.snapshot import remove_leftovers
 from kvnode.storage.wal import Wal
 from kvnode.transactions.two_phase_commit import TwoPhaseCommit
 from kvnode.types import NodeName, Origin, Shard, Txn
@@ -124,7 +124,6 @@ def recover(
 
     The replayed records are returned separately, so that they can be freed once the node is built.
     """
-    remove_leftovers(env.disk)
     wal = Wal(env.disk, config.storage.segment_size_bytes, env.stage_clock)
     wal.allowance_bytes = 0  # Until `Space` has measured, a third segment might take the room of a flush.
     recovered = replay(env.watch_replay(wal.recover()))
@@ -167,6 +166,7 @@ class Storage:
     catch_up: CatchUp
     work_queue: WorkQueue
     prefetcher: Prefetcher
+    sweeper: Sweeper
     compaction: Compaction
     shard_gc: ShardGc
     clock_bound: ClockBoundWriter
@@ -230,6 +230,9 @@ def build_storage(
     )
     pacer = _pacer(core, COMPACTION_SHARE)
     work_queue = WorkQueue(driver.loop, replica_set.meter)
+    sweeper = Sweeper(
+        driver, env.disk, env.store, env.store_worker, space, flusher, _pacer(core, SNAPSHOT_SHARE)
+    )
     return Storage(
         driver=driver,
         event_log=event_log,
@@ -248,7 +251,8 @@ def build_storage(
         prefetcher=Prefetcher(
             driver, env.store, replica_set.tables, replica_set.meter, work_queue, env.new_prefetch_worker
         ),
-        compaction=Compaction(driver, env.disk, env.store, env.store_worker, space, flusher, pacer),
+        sweeper=sweeper,
+        compaction=Compaction(driver, env.disk, env.store, env.store_worker, space, flusher, sweeper, pacer),
         shard_gc=ShardGc(driver, core.detector, space),
         clock_bound=ClockBoundWriter(core.clock, driver, event_log),
         status=NodeStatus(replica_set.serving, env.store, driver, space, ticks, core.detector.degradation),
@@ -322,8 +326,9 @@ def build_peers(
         driver,
         replicas,
         core.replica_set.tables,
-        env.store,
         env.disk,
+        env.store,
+        storage.sweeper,
         storage.flusher,
         env.store_worker,
         transport,
@@ -642,6 +647,7 @@ def build_membership(
             shard_map=core.shard_map,
             driver=driver,
             flusher=storage.flusher,
+            sweeper=storage.sweeper,
             store=env.store,
             store_worker=env.store_worker,
             transport=transport,

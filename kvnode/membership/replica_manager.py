@@ -30,6 +30,7 @@ from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import FULL_RETRY_INTERVAL, Flusher
 from kvnode.runtime.lifecycle import Subsystem
+from kvnode.runtime.sweeper import Sweeper
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.wal_replay import FORMER_RECORD, Recovered, ShardRecovery, encode_floors
 from kvnode.runtime.worker import Worker
@@ -48,8 +49,6 @@ from kvnode.types import HardState, Hlc, Index, NodeName, Origin, Seconds, Shard
 
 logger = structlog.get_logger(__name__)
 
-KEEP_NO_ROWS = b"\xff"
-"""A prefix that matches no row, so that `Store.replace` deletes all rows of a shard."""
 HANDOFF_RETRY_INTERVAL: Seconds = 0.1
 HANDOFF_TIMEOUT: Seconds = 2.0
 
@@ -171,6 +170,7 @@ class ReplicaManager(Subsystem):
     shard_map: ShardMap
     driver: Driver
     flusher: Flusher
+    sweeper: Sweeper
     store: Store
     store_worker: Worker
     transport: Transport
@@ -249,17 +249,18 @@ class ReplicaManager(Subsystem):
         # the log for the shard's history. On a full disk the record waits for a flush to free space, so wait
         # outside the lock.
         await log_discarded
+        await self.sweeper.clear(shard)
         while not await self._delete_rows(shard):
             self.driver.on_space_wanted()
             await asyncio.sleep(FULL_RETRY_INTERVAL)
         logger.info("replica removed", shard=shard)
 
     async def _delete_rows(self, shard: Shard) -> bool:
-        """Delete the shard's rows. Return False if the store has no space for that transaction."""
+        """Switch the shard to its empty side. Return False if the store has no space for that."""
         async with self.flusher.lock:
             are_rows_left = False
             try:
-                await self.store_worker.submit(self.store.replace, shard, KEEP_NO_ROWS, ())
+                await self.store_worker.submit(self.store.switch, shard, keeps_local=False)
             except OutOfSpace:
                 are_rows_left = True
             finally:
@@ -267,6 +268,7 @@ class ReplicaManager(Subsystem):
                 # must not write an applied index without them.
                 if not are_rows_left:
                     del self.replica_set.tables[shard], self.replica_set.stored[shard]
+                    self.sweeper.sweep(shard)
         return not are_rows_left
 
     async def _hand_off_pending(self, replica: Replica) -> None:

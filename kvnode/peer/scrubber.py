@@ -103,6 +103,12 @@ class Scrubber(Subsystem):
                 self._repairing[shard] = None
                 self._tasks.start(self._repair(replica), f"repair shard {shard}")
 
+    def every_second(self) -> None:
+        """Repair the replicas that have stopped at a corrupt key next to their rows, in another side."""
+        for shard, replica in self._replicas.items():
+            if replica.machine.corruption is not None and not replica.installing:
+                self.store.corrupt_shards.setdefault(shard, "an entry needs a row next to a corrupt key")
+
     async def _scrub(self) -> None:
         after = b""
         while True:

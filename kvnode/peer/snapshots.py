@@ -1,8 +1,9 @@
 """Sends and installs shard snapshots, for followers that need entries which the leader has discarded.
 
 See Ongaro 2014, chapter 5. The sender reads the shard's flushed rows from one consistent view of the store.
-The receiver collects the chunks in a staging file, then replaces the shard's rows in one synced transaction
-and keeps its own pending eventual writes. A crash leaves either the old state or the new one.
+The receiver writes the rows to the shard's inactive side in small transactions, between which flushes run.
+One last transaction switches sides, and keeps its own pending eventual writes. A crash leaves either the old
+state or the new one (invariant 14).
 
 Only a few snapshots are sent at once. Invariant: a FAILED peer never keeps another peer waiting, because a
 majority may depend on that other peer.
@@ -17,6 +18,8 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
 
 import google_crc32c
 import structlog
@@ -25,6 +28,7 @@ from kvapi.v1 import replication_pb2
 from kvnode import limits
 from kvnode.errors import Corrupt, CorruptRow, KvnodeError
 from kvnode.observability.background_spans import BackgroundTracer
+from kvnode.peer.incoming_snapshot import IncomingSnapshot
 from kvnode.peer.snapshot_progress import SnapshotProgress
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.raft import leader
@@ -32,35 +36,51 @@ from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import Flusher
 from kvnode.runtime.pacer import Pacer
 from kvnode.runtime.space import Space
+from kvnode.runtime.sweeper import Sweeper
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import Worker
 from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import META, Position
-from kvnode.shard.row_validation import checked
 from kvnode.shard.state_machine import StateMachine
-from kvnode.storage.disk import Disk, OutOfSpace, release_retained
+from kvnode.storage.disk import Disk, DiskFailed, OutOfSpace, retry_if_full
 from kvnode.storage.memtable import Table
-from kvnode.storage.snapshot import Staging, encode_chunks
-from kvnode.storage.store import Store
+from kvnode.storage.snapshot import encode_chunks
+from kvnode.storage.store import Row, Store
 from kvnode.types import Index, NodeName, Seconds, Shard, Term
 
 logger = structlog.get_logger(__name__)
 
 STALLED_AFTER: Seconds = 30.0
-"""The time without progress after which a transfer is aborted. A dead peer's connection fails sooner."""
+"""The time without progress after which a transfer yields to another peer's, and its receiver discards it."""
 POLL_INTERVAL: Seconds = 0.5
 INSTALL_TIMEOUT: Seconds = 600.0
-"""The timeout from the last chunk to the end of the installation."""
+"""The time for which a receiver may hold a chunk, because it waits for a flush or a sweep on a slow disk.
+
+A dead peer's connection fails much sooner.
+"""
 SEND_TIMEOUT: Seconds = 7 * 24 * 3600.0
 """The timeout of a whole transfer. It is long enough for a shard of any size."""
 ABANDONED_AFTER: Seconds = 5.0
-"""A node that is short of space discards a snapshot that is idle for this long, if another one waits."""
+"""A node that is short of space discards a snapshot that is idle for this long, if it needs the space."""
+PAUSE_MIN: Seconds = 1.0
+PAUSE_MAX: Seconds = 60.0
+"""The bounds of the exponential backoff after a snapshot did not fit."""
+PAUSE_FACTOR = 4
+"""The pause also lasts this many times as long as the attempt, which may have written a whole shard."""
 NO_ROOM_ADVICE = (
     "Give this node more space. Replacing it with an empty data directory (kvctl node replace) works only if "
-    "its disk has room for the data and one more copy of a shard. Deleting keys frees nothing on this node; "
-    "it only makes the snapshot smaller"
+    "its disk has room for the data. Deleting keys frees nothing on this node; it only makes the snapshot "
+    "smaller"
 )
+
+
+class _Refusal(NamedTuple):
+    """The pause after a snapshot did not fit. It ends early if there is more room than `room_bytes`."""
+
+    backoff: Seconds
+    until: Seconds
+    room_bytes: int
 
 
 @dataclass(eq=False)
@@ -70,8 +90,9 @@ class Snapshots:
     driver: Driver
     replicas: Mapping[Shard, Replica]
     tables: Mapping[Shard, Table]
-    store: Store
     disk: Disk
+    store: Store
+    sweeper: Sweeper
     flusher: Flusher
     store_worker: Worker
     transport: Transport
@@ -87,9 +108,9 @@ class Snapshots:
         self.installed = 0
         self.not_installed = 0
         self.progress = SnapshotProgress(self.driver.loop.time)
-        self._staging: dict[Shard, tuple[tuple[NodeName, int, int], Staging]] = {}
-        self._last_chunk_at: dict[Shard, Seconds] = {}
-        """The arrival time of the latest chunk of each incoming snapshot."""
+        self._incoming: dict[Shard, IncomingSnapshot] = {}
+        """The transfer that owns each shard's inactive side. No other transfer may write to that side."""
+        self._refusals: dict[Shard, _Refusal] = {}
         self._sending = asyncio.Semaphore(limits.SNAPSHOTS_SENT_AT_ONCE_MAX)
         self._transfers: dict[tuple[NodeName, Shard], asyncio.Event] = {}
         """The snapshots that are being sent or are waiting to be sent. Each event is set at the end."""
@@ -128,6 +149,10 @@ class Snapshots:
         """
         if len(self._transfers) > limits.SNAPSHOTS_SENT_AT_ONCE_MAX and self.has_failed(to):
             raise PeerUnreachable(f"{to} has failed, and other snapshots are waiting to be sent")
+
+    def _blocks_other_peers(self, to: NodeName) -> bool:
+        is_queued = len(self._transfers) > limits.SNAPSHOTS_SENT_AT_ONCE_MAX
+        return is_queued and any(peer != to for peer, _ in self._transfers)
 
     async def _send(self, to: NodeName, replica: Replica) -> None:
         if not replica.is_leader:
@@ -179,15 +204,15 @@ class Snapshots:
         """Stream the chunks and return the response. Raise `PeerUnreachable` if the transfer stalls."""
         now = self.driver.loop.time
         progress_at = now()
-        timeout = STALLED_AFTER
+        is_sent = False
 
         async def counted() -> AsyncIterator[replication_pb2.InstallSnapshotRequest]:
-            nonlocal progress_at, timeout
+            nonlocal progress_at, is_sent
             # The stream then ends before its last chunk, so the peer installs nothing.
             with suppress(CorruptRow):
                 async for request in self.pacer.on_loop(requests, is_urgent=is_urgent):
                     progress_at = now()
-                    timeout = INSTALL_TIMEOUT if request.done else STALLED_AFTER
+                    is_sent = request.done
                     yield request
 
         sending = asyncio.ensure_future(self.transport.install_snapshot(to, counted(), SEND_TIMEOUT))
@@ -197,6 +222,7 @@ class Snapshots:
                 if sending.done():
                     return sending.result()
                 self._abort_if_blocking_others(to)
+                timeout = STALLED_AFTER if self._blocks_other_peers(to) and not is_sent else INSTALL_TIMEOUT
                 if now() - progress_at >= timeout:
                     raise PeerUnreachable(f"the snapshot transfer to {to} made no progress for {timeout:g} s")
         finally:
@@ -235,61 +261,128 @@ class Snapshots:
             return self._response(request, replica, success=True)
         if replica.installing or self._installs.closed:
             return self._response(request, replica, success=False)
-        transfer = (sender, request.term, request.last_index)
-        staged = self._staging.get(request.shard)
-        if staged is None or staged[0] != transfer or request.offset == 0:
-            if request.offset or not await self._admit(request.shard):
-                return self._response(request, replica, success=False)
-            # Only the store thread touches the staging files.
-            staging = await self.store_worker.submit(Staging, self.disk, request.shard, ignore_quota=True)
-            staged = (transfer, staging)
-            self._staging[request.shard] = staged
+        incoming = self._incoming.get(request.shard)
+        if request.offset == 0 and self._admit(replica, sender):
+            incoming = IncomingSnapshot(replica, request, now)
+            self._incoming[request.shard] = incoming
+        elif request.offset == 0 or incoming is None or not incoming.includes(request):
+            return self._response(request, replica, success=False)
+        incoming.handlers += 1
         try:
-            self.space.check_snapshot(replica, sender, request.offset + len(request.data))
-            await self.store_worker.submit(staged[1].append, request.offset, request.data, request.crc32c)
-            if self._staging.get(request.shard) is not staged:
+            if not await self._receive(incoming, request):
                 return self._response(request, replica, success=False)
-            self._last_chunk_at[request.shard] = self.driver.loop.time()
             if not request.done:
                 return None
-            if self._installs.closed:
-                return self._response(request, replica, success=False)
-            await asyncio.shield(self._start_install(replica, staged[1], request))
+            await asyncio.shield(self._start_install(incoming, request))
         except (Corrupt, ValueError, OutOfSpace) as error:
             self.not_installed += 1
             reason = f"{error}. {NO_ROOM_ADVICE}" if isinstance(error, OutOfSpace) else str(error)
             logger.warning("snapshot rejected", shard=request.shard, sender=sender, error=reason)
-            self._pop_staging(request.shard)
+            self._discard(incoming)
             if isinstance(error, OutOfSpace):
-                await self.store_worker.submit(staged[1].discard)
-                # If retained segments were in the way of the installation, the leader's next attempt may fit.
-                if not (request.done and await self.store_worker.submit(release_retained, self.disk)):
-                    self.space.on_snapshot_refused(replica, sender)
+                self._pause(incoming, sender)
             return self._response(request, replica, success=False)
+        except DiskFailed as error:
+            self.driver.fatal(error)
+            raise
+        finally:
+            incoming.handlers -= 1
+            incoming.active_at = self.driver.loop.time()
         return self._response(request, replica, success=True)
 
-    async def _admit(self, shard: Shard) -> bool:
-        """Return True if a snapshot of the shard may start to arrive.
-
-        When space is short, only one is staged at a time, because two at once could both fail forever.
-        """
-        now = self.driver.loop.time()
-        is_short = self.space.is_short_for_snapshots
-        others = [other for other in self._last_chunk_at if is_short and other != shard]
-        for other in others:
-            is_installing = other in self.replicas and self.replicas[other].installing
-            if is_installing or now < self._last_chunk_at[other] + ABANDONED_AFTER:
+    async def _receive(
+        self, incoming: IncomingSnapshot, request: replication_pb2.InstallSnapshotRequest
+    ) -> bool:
+        """Take a chunk, and write a step if one is complete. Return False if the transfer cannot go on."""
+        replica = incoming.replica
+        if request.offset == 0:
+            await self.sweeper.clear(replica.shard)
+            incoming.is_side_empty = True
+            incoming.file_bytes = self.store.size_bytes
+        if not self._may_write(incoming):
+            return False
+        incoming.add(request)
+        if incoming.buffered_bytes < self.flusher.step_bytes(len(self._incoming)) and not request.done:
+            return True
+        sender = request.message.from_node
+        try:
+            self.space.check_snapshot(replica, sender, incoming.buffered_bytes, incoming.file_bytes)
+        except OutOfSpace:
+            await self.sweeper.finish()  # The old rows of other shards may be in the way.
+            if not self._may_write(incoming):
                 return False
-        self._last_chunk_at[shard] = now
-        abandoned = [staging for other in others if (staging := self._pop_staging(other)) is not None]
-        for discarded in [self.store_worker.submit(staging.discard) for staging in abandoned]:
-            await discarded
+            self.space.check_snapshot(replica, sender, incoming.buffered_bytes, incoming.file_bytes)
+        is_urgent = replica.applied == self._installed_index.get(replica.shard)
+
+        def pace(rows: Iterable[Row]) -> Iterable[Row]:
+            # A flush waits for the store thread, so the step must not pause while one is running.
+            return self.pacer.on_thread(rows, lambda: is_urgent or self.flusher.lock.locked())
+
+        await self.store_worker.submit(
+            incoming.write, self.disk, self.store, incoming.take(), request.done, pace
+        )
+        return self._may_write(incoming)
+
+    def _may_write(self, incoming: IncomingSnapshot) -> bool:
+        """Return True if the transfer owns its shard's inactive side. This may change at every `await`."""
+        replica = incoming.replica
+        return (
+            self._incoming.get(replica.shard) is incoming
+            and self.replicas.get(replica.shard) is replica
+            and incoming.is_side_empty
+            and not replica.installing
+            and not self._installs.closed
+        )
+
+    def _pause(self, incoming: IncomingSnapshot, sender: NodeName) -> None:
+        """Refuse the shard's snapshots for a while, because each attempt would fill the store again."""
+        now = self.driver.loop.time()
+        previous = self._refusals.get(incoming.replica.shard)
+        backoff = min(2 * previous.backoff, PAUSE_MAX) if previous else PAUSE_MIN
+        # The first attempt may have failed only because the snapshots of other shards arrived with it.
+        until = now + max(backoff, PAUSE_FACTOR * (now - incoming.began_at) if previous else 0.0)
+        room_bytes = self.space.snapshot_room_bytes(sender) + self.space.step_bytes_max
+        self._refusals[incoming.replica.shard] = _Refusal(backoff, until, room_bytes)
+        self.space.on_snapshot_refused(incoming.replica, sender)
+
+    def _admit(self, replica: Replica, sender: NodeName) -> bool:
+        """Return True if a snapshot of the replica's shard may start to arrive.
+
+        When space is short, only one is received at a time, because two at once could both fail forever.
+        """
+        shard = replica.shard
+        refusal = self._refusals.get(shard)
+        room_bytes = self.space.snapshot_room_bytes(sender)
+        if refusal and self.driver.loop.time() < refusal.until and room_bytes <= refusal.room_bytes:
+            self.space.on_snapshot_refused(replica, sender)
+            return False
+        is_short = self.space.is_short_for_snapshots or not self._refusals.keys().isdisjoint(
+            [shard, *self._incoming]
+        )
+        others = [incoming for other, incoming in self._incoming.items() if is_short and other != shard]
+        if not all(self._is_idle(incoming, ABANDONED_AFTER) for incoming in others):
+            return False
+        for incoming in others:
+            self._discard(incoming)
         return True
 
-    def _pop_staging(self, shard: Shard) -> Staging | None:
-        self._last_chunk_at.pop(shard, None)
-        staged = self._staging.pop(shard, None)
-        return staged[1] if staged else None
+    def discard_abandoned(self) -> None:
+        """Delete the rows of the transfers that their senders have given up."""
+        timeout = ABANDONED_AFTER if self.space.wants_inactive_bytes else STALLED_AFTER
+        for incoming in list(self._incoming.values()):
+            if self._is_idle(incoming, timeout):
+                self._discard(incoming)
+
+    def _is_idle(self, incoming: IncomingSnapshot, timeout: Seconds) -> bool:
+        is_busy = incoming.handlers or incoming.replica.installing
+        return not is_busy and self.driver.loop.time() >= incoming.active_at + timeout
+
+    def _discard(self, incoming: IncomingSnapshot) -> None:
+        """End a transfer and sweep the inactive side, unless another transfer owns that side by now."""
+        shard = incoming.replica.shard
+        if self._incoming.get(shard) is incoming:
+            del self._incoming[shard]
+            self.sweeper.sweep(shard)
 
     def _needs(self, replica: Replica, index: Index) -> bool:
         return index > replica.applied or (
@@ -297,16 +390,14 @@ class Snapshots:
         )
 
     def _start_install(
-        self, replica: Replica, staging: Staging, request: replication_pb2.InstallSnapshotRequest
+        self, incoming: IncomingSnapshot, request: replication_pb2.InstallSnapshotRequest
     ) -> asyncio.Task[None]:
         """Start the installation in its own task, so that it completes even if the RPC is cancelled.
 
         Nothing may come between the store's transaction and the reload of the state machine.
         """
-        replica.installing = True
-        task = self._installs.start(
-            self._install(replica, staging, request), f"install shard {replica.shard}"
-        )
+        incoming.replica.installing = True
+        task = self._installs.start(self._install(incoming, request), f"install shard {request.shard}")
         assert task is not None
         return task
 
@@ -319,8 +410,9 @@ class Snapshots:
         await self._installs.finish()
 
     async def _install(
-        self, replica: Replica, staging: Staging, request: replication_pb2.InstallSnapshotRequest
+        self, incoming: IncomingSnapshot, request: replication_pb2.InstallSnapshotRequest
     ) -> None:
+        replica = incoming.replica
         shard = replica.shard
         began = self.driver.loop.time()
         try:
@@ -329,12 +421,9 @@ class Snapshots:
                     raise ValueError("the replica was removed from this node during the transfer")
                 if not self._needs(replica, request.last_index):
                     return
-                # An invalid row raises before the transaction commits, so the old state is kept.
-                rows = checked(staging.finish(), Position(request.last_index, request.last_term))
-                is_urgent = replica.applied == self._installed_index.get(shard)
-                rows = self.pacer.on_thread(rows, lambda: is_urgent or self.flusher.is_behind)
-                await self.store_worker.submit(lambda: self.store.replace(shard, LOCAL, rows))
-                await self.store_worker.submit(staging.discard)
+                switch = partial(self.store.switch, shard, keeps_local=True)
+                await self.store_worker.submit(retry_if_full, self.disk, switch)
+                self._discard(incoming)
                 self.flusher.replaced[shard] = request.last_index
             if not replica.log_continues(request.last_index, request.last_term):
                 # The marker must be durable before any entry after the snapshot. Otherwise a restart would
@@ -342,6 +431,7 @@ class Snapshots:
                 # because on a full disk the marker waits for a flush to truncate the WAL.
                 await self.driver.write_snapshot_mark(shard, request.last_index, request.last_term)
             self.installed += 1
+            self._refusals.pop(shard, None)
             self._installed_index[shard] = request.last_index
             self.tables[shard].reset()
             replica.on_snapshot_installed(request.last_index, request.last_term)
@@ -352,7 +442,7 @@ class Snapshots:
             logger.info("snapshot installed", shard=shard, index=request.last_index, term=request.last_term)
         finally:
             replica.installing = False
-            self._pop_staging(shard)
+            self._discard(incoming)
             self.driver.wake(shard)
 
     def _response(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 
 import structlog
@@ -20,6 +21,7 @@ from kvnode.runtime.flusher import Flusher
 from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.pacer import Pacer
 from kvnode.runtime.space import Space, mib
+from kvnode.runtime.sweeper import Sweeper
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import Worker
 from kvnode.storage.disk import BALLAST_NAME, Disk, OutOfSpace, release_retained
@@ -46,6 +48,7 @@ class Compaction(Subsystem):
     _worker: Worker
     _space: Space
     _flusher: Flusher
+    _sweeper: Sweeper
     _pacer: Pacer
 
     def __post_init__(self) -> None:
@@ -54,13 +57,26 @@ class Compaction(Subsystem):
         self._repack_task: asyncio.Task[None] | None = None
         self._repack_position = b""
         """The position of a repack that is running or was interrupted."""
+        self._swept_steps = 0
         self.status = cluster_pb2.CompactionStatus()
 
     def tick(self) -> None:
-        """Start a repack if the node is full and rows were deleted since the last one."""
+        """Start a repack if the node is full and rows were deleted, or a compaction to meet the quota."""
         is_running = self._repack_task is not None and not self._repack_task.done()
         if self._space.is_full and not is_running and self._is_repack_due():
             self._repack_task = self._tasks.start(self._repack_in_background(), "repack the store")
+        if self._swept_steps != self._sweeper.steps and not self._store.shards_with_inactive_rows:
+            self._swept_steps = self._sweeper.steps
+            self._return_to_quota()
+
+    def _return_to_quota(self) -> None:
+        """Compact a file that a snapshot has grown beyond the quota. Its pages are reusable in any case."""
+        capacity = self._space.capacity
+        usage = self._store.usage()
+        is_over = usage.used_bytes <= capacity.size_bytes < usage.file_bytes
+        if capacity.bound == "storage.quota_bytes" and is_over:
+            with suppress(NoSpace, Unavailable):
+                self.compact()
 
     def _is_repack_due(self) -> bool:
         return bool(self._repack_position) or self._store.may_be_sparse
@@ -101,7 +117,7 @@ class Compaction(Subsystem):
             return
         if self._tasks.closed:
             raise Unavailable("the node is stopping; compact it after its restart")
-        if not self._is_repack_due():
+        if not self._is_repack_due() and not self._store.shards_with_inactive_rows:
             self._make_room()
         usage = self._store.usage()
         self.status = cluster_pb2.CompactionStatus(
@@ -146,6 +162,7 @@ class Compaction(Subsystem):
     async def _run(self) -> None:
         status = self.status
         try:
+            await self._sweeper.finish()  # Each of its steps would abort the copy.
             try:
                 self._make_room()
             except NoSpace:

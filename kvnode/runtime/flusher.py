@@ -16,6 +16,7 @@ from typing import Protocol
 import structlog
 
 from kvcommon.histogram import Histogram
+from kvnode import limits
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.pacer import Pacer
@@ -51,6 +52,11 @@ Writes are throttled once the unflushed rows are halfway from the size limit to 
 
 RATE_MEMORY = 0.75
 """The weight that earlier transactions keep in the measured flush rate when another one ends."""
+
+STEP_PAGES = 4
+"""The pages that steps may write for each row of a flush. Theirs are mostly adjacent, and so cost less."""
+STEPS_SIZE_BYTES_MAX = 32 * 1024 * 1024
+"""The size up to which the steps between two transactions of a flush grow. They are held in memory."""
 
 NO_REPLICA = 1 << 62
 """The flushed index for a shard without a replica here, which lets the WAL drop all its entries."""
@@ -101,6 +107,8 @@ class Flusher(Subsystem):
         self._committed_bytes = 0.0
         self._committing: Seconds = 0.0
         """The decaying sums of the size and the duration of the transactions that were not paced."""
+        self._committing_rows = 0
+        """The number of rows in the transaction that the store thread is committing, or is about to."""
         self._flush_task: asyncio.Task[None] | None = None
         self._space_task: asyncio.Task[None] | None = None
 
@@ -152,6 +160,15 @@ class Flusher(Subsystem):
     @property
     def _is_urgent(self) -> bool:
         return self.is_behind or self._space.is_restricted or self._log.needs_truncation
+
+    def step_bytes(self, writers: int = 1) -> int:
+        """Return the size of a step for each of `writers` snapshots or sweeps.
+
+        Steps and the transactions of a flush take turns on the store thread. The steps grow with the
+        transaction, so that neither starves the other on a slow disk.
+        """
+        turn_bytes = min(self._committing_rows * STEP_PAGES * self._space.page_bytes, STEPS_SIZE_BYTES_MAX)
+        return min(max(turn_bytes // writers, limits.SNAPSHOT_STEP_SIZE_BYTES), self._space.step_bytes_max)
 
     def tick(self) -> None:
         """Start a flush if one is due or the disk is full, unless the previous one is still running."""
@@ -221,6 +238,7 @@ class Flusher(Subsystem):
             for part in _split_transactions(rows, sizes, self.memtable_size_bytes // PARTS_MAX):
                 part_began = self._driver.loop.time()
                 is_measured = not paced or self._is_urgent
+                self._committing_rows = sum(len(rows[shard]) for shard in part)
                 try:
                     await self._store_worker.submit(self._commit, part, paced)
                 except OutOfSpace as error:
@@ -229,6 +247,8 @@ class Flusher(Subsystem):
                 except BaseException as error:
                     self._driver.fatal(error)
                     raise
+                finally:
+                    self._committing_rows = 0
                 if is_measured:
                     self._on_committed(sum(sizes.get(shard, 0) for shard in part), part_began)
                 for shard in part:

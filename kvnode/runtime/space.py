@@ -97,7 +97,9 @@ class FileGrowth:
             usage.used_bytes <= base.used_bytes - reserve_bytes // 8 or usage.file_bytes < base.file_bytes
         )
         is_nearly_empty = usage.used_bytes < reserve_bytes // 8 and not usage.has_old_reader
-        if has_shrunk or is_nearly_empty or (base.has_old_reader and not usage.has_old_reader):
+        # A snapshot grows the file by a second copy of its shard, whose pages become free afterwards.
+        has_copy = base.inactive_bytes + usage.inactive_bytes > 0 and not usage.has_old_reader
+        if has_shrunk or is_nearly_empty or has_copy or (base.has_old_reader and not usage.has_old_reader):
             self._base = usage
             return False
         self._base = base._replace(
@@ -172,7 +174,11 @@ class Space:
         self._measured_at = self._driver.time()
         self.usage = self._store.usage()
         self.used_bytes = 0
-        """The store's bytes in use, plus the memtables and the unflushed pending eventual writes."""
+        """The store's bytes in use, plus the memtables and the unflushed pending eventual writes.
+
+        Inactive rows do not count. A snapshot yields its space to the other writes (`check_snapshot`), and
+        must not make the node reject the entries of other shards, which would then need snapshots too.
+        """
         self.is_full_of_tombstones = False
         """True if GC must stop waiting for pending writes, because tombstones may be using their room."""
         self._unflushed_pending_bytes = 0
@@ -225,7 +231,8 @@ class Space:
         self._unflushed_response_bytes = sum(replica.machine.clients.unflushed_bytes for replica in replicas)
         memtable_bytes = sum(table.unflushed_bytes for table in self._tables.values())
         memtable_bytes += self._unflushed_response_bytes
-        self.used_bytes = self.usage.used_bytes + memtable_bytes + self._unflushed_pending_bytes
+        active_bytes = self.usage.used_bytes - self.usage.inactive_bytes
+        self.used_bytes = active_bytes + memtable_bytes + self._unflushed_pending_bytes
         self._pinned_log_bytes = self._log.size_bytes if self.is_log_pinned else 0
         self.headroom_bytes = (
             limit_bytes - self.used_bytes - self._proposal_bytes.total - self._pinned_log_bytes
@@ -240,7 +247,7 @@ class Space:
         unapplied_bytes = sum(replica.raft.log.size_bytes_after(replica.applied) for replica in replicas)
         # Writes in flight may exceed the limit by half of the reserve, and their flush must still fit.
         growth_bytes = max(0, min(self._burst_room_bytes, self.headroom_bytes)) + reserve_bytes // 2
-        growth_bytes += unapplied_bytes + self._copied_bytes()
+        growth_bytes += unapplied_bytes + self._copied_bytes() + self.usage.inactive_bytes
         store_bytes = max(self.usage.file_bytes, self.used_bytes + growth_bytes)
         self._log.allowance_bytes = self.capacity.directory_bytes - store_bytes
         is_stuck = self._driver.out_of_space or now < self._stuck_until
@@ -740,18 +747,52 @@ class Space:
             )
         return f"{message}. {STILL_WORKS}. Delete keys, or {advice}"
 
-    def check_snapshot(self, replica: Replica, sender: NodeName, size_bytes: int) -> None:
-        """Raise `OutOfSpace` unless a snapshot of at least `size_bytes` leaves half of the reserve."""
+    @property
+    def step_bytes_max(self) -> int:
+        """The size of the rows that one transaction has room to stage or sweep."""
+        return max(self._flush_size_bytes_max() // 4, FLUSH_SIZE_BYTES_MIN)
+
+    def check_snapshot(self, replica: Replica, sender: NodeName, size_bytes: int, file_bytes: int) -> None:
+        """Raise `OutOfSpace` unless there is room for `size_bytes` more of a snapshot.
+
+        A snapshot must leave half of the reserve, or an eighth if the old rows will make up for it. The
+        store's file, which had `file_bytes` when the snapshot began, does not shrink by itself. This check
+        must therefore stop a snapshot before it takes the space of the WAL (invariant 31).
+        """
+        usage = self._store.usage()
+        unflushed_bytes = self.used_bytes - (self.usage.used_bytes - self.usage.inactive_bytes)
+        used_bytes = usage.used_bytes + unflushed_bytes
         size_bytes_max = self._snapshot_bytes_max()
-        if self.used_bytes + size_bytes > size_bytes_max and not self._will_fit(replica, sender):
+        if self._will_fit(replica, sender):
+            margin_bytes = self.capacity.reserve_bytes // 8
+            if usage.inactive_bytes + size_bytes <= max(margin_bytes, FLUSH_SIZE_BYTES_MIN):
+                return  # A small snapshot is the only way to empty a node that is beyond its capacity.
+            used_bytes = usage.used_bytes
+            # A quota must not keep a node from catching up whose data will be within that quota.
+            capacity = capacity_of(self.disk_usage._replace(quota_bytes=0), self.storage)
+            size_bytes_max = capacity.size_bytes - margin_bytes
+        # A file that grows has no free pages, or they are too scattered, or a backup still needs them.
+        if usage.file_bytes > file_bytes + self.capacity.reserve_bytes // 32:
+            used_bytes = max(used_bytes, usage.file_bytes)
+        if used_bytes + size_bytes > size_bytes_max:
             raise OutOfSpace(
-                f"{self._me} uses {mib(self.used_bytes)} of at most {mib(size_bytes_max)}, "
-                f"which leaves no room for a snapshot of shard {replica.shard}"
+                f"{self._me} uses {mib(used_bytes)} of at most {mib(size_bytes_max)}, "
+                f"which leaves no room for the rest of a snapshot of shard {replica.shard}"
             )
+
+    def snapshot_room_bytes(self, sender: NodeName) -> int:
+        """Return a size that rises if this node gets more room, or if the sender's data shrinks."""
+        sender_bytes = self._peers[sender].used_bytes if sender in self._peers else 0
+        return self.capacity.size_bytes - self.used_bytes - sender_bytes
+
+    @property
+    def wants_inactive_bytes(self) -> bool:
+        """True if the inactive rows take space of the reserve."""
+        return self.usage.inactive_bytes > max(0, self.headroom_bytes)
 
     @property
     def is_short_for_snapshots(self) -> bool:
-        """True if snapshots must be staged one at a time."""
+        """True if snapshots must be received one at a time."""
         return self.is_full or self._driver.time() < self._stuck_until
 
     def _snapshot_bytes_max(self) -> int:

@@ -7,9 +7,9 @@ from typing import Final
 
 from kvnode.protocol.eventual.write import Write, decode_write
 from kvnode.shard.row_validation import readable
-from kvnode.types import Origin
+from kvnode.types import LOCAL_PREFIX, Origin
 
-LOCAL: Final = b"l"
+LOCAL: Final = LOCAL_PREFIX
 """The key prefix of local rows."""
 
 

@@ -1,4 +1,4 @@
-"""Validates the format of a shard's stored rows, and of a snapshot's rows while it is installed.
+"""Validates the format of a shard's stored rows, and of a snapshot's rows while it arrives.
 
 Malformed rows raise `Corrupt`, and a snapshot that contains one is not installed. Corruption that leaves a
 row well-formed, such as a flipped bit in a value, is detected earlier by the store's checksums.
@@ -56,39 +56,47 @@ class _Counts:
         self.meta: bytes | None = None
 
 
-def checked(rows: Iterable[tuple[bytes, bytes]], expected: Position) -> Iterator[tuple[bytes, bytes]]:
-    """Yield each row after validating it.
+class SnapshotValidator:
+    """Raises `Corrupt` unless the rows that it is given are the full, sorted state at a log position."""
 
-    Raise `Corrupt` unless the rows are the full, sorted state at `expected`.
-    """
-    counts = _Counts()
-    last = b""
-    for key, row in rows:
-        if not last < key or len(key) > _KEY_SIZE_BYTES_MAX:
+    def __init__(self, expected: Position) -> None:
+        self._expected = expected
+        self._counts = _Counts()
+        self._last = b""
+
+    def check(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
+        """Validate the next rows."""
+        for key, row in rows:
+            if not self._last < key or len(key) > _KEY_SIZE_BYTES_MAX:
+                raise Corrupt(
+                    f"snapshot row {key[:40]!r} after {self._last[:40]!r} is out of order, duplicated or "
+                    "too long"
+                )
+            self._last = key
+            try:
+                if not _is_row(key, row, self._counts):
+                    raise Corrupt(f"snapshot row {key[:40]!r} is malformed or of an unknown kind")
+            except _UNREADABLE as error:
+                raise _unreadable(f"snapshot row {key[:40]!r}", error) from error
+
+    def check_complete(self) -> None:
+        """Verify that no row is missing."""
+        counts = self._counts
+        expected = self._expected
+        if counts.meta is None:
+            raise Corrupt("the snapshot is incomplete: it has no row with its log position")
+        index, term, _, _, superseded, keys, tombstones = META_FIELDS.unpack_from(counts.meta)
+        position = (index, term)
+        if position != tuple(expected):
             raise Corrupt(
-                f"snapshot row {key[:40]!r} after {last[:40]!r} is out of order, duplicated or too long"
+                f"the snapshot for index {expected[0]}, term {expected[1]} holds the state at {position}"
             )
-        last = key
-        try:
-            if not _is_row(key, row, counts):
-                raise Corrupt(f"snapshot row {key[:40]!r} is malformed or of an unknown kind")
-        except _UNREADABLE as error:
-            raise _unreadable(f"snapshot row {key[:40]!r}", error) from error
-        yield key, row
-    if counts.meta is None:
-        raise Corrupt("the snapshot is incomplete: it has no row with its log position")
-    index, term, _, _, superseded, keys, tombstones = META_FIELDS.unpack_from(counts.meta)
-    position = (index, term)
-    if position != tuple(expected):
-        raise Corrupt(
-            f"the snapshot for index {expected[0]}, term {expected[1]} holds the state at {position}"
-        )
-    found = (counts.keys, counts.tombstones, counts.superseded)
-    declared = (keys, tombstones, min(superseded, limits.SUPERSEDED_WRITES_PER_SHARD_MAX))
-    if found != declared:
-        raise Corrupt(
-            f"the snapshot has {found} keys, tombstones and superseded writes, but declares {declared}"
-        )
+        found = (counts.keys, counts.tombstones, counts.superseded)
+        declared = (keys, tombstones, min(superseded, limits.SUPERSEDED_WRITES_PER_SHARD_MAX))
+        if found != declared:
+            raise Corrupt(
+                f"the snapshot has {found} keys, tombstones and superseded writes, but declares {declared}"
+            )
 
 
 def _is_row(key: bytes, row: bytes, counts: _Counts) -> bool:

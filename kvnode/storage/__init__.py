@@ -1,1 +1,1 @@
-"""The storage engine: the write-ahead log (WAL), the LMDB store, memtables and snapshot staging."""
+"""The storage engine: the write-ahead log (WAL), the LMDB store, memtables and snapshot chunks."""

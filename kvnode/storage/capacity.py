@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple, Protocol
 
 from kvnode.storage.directory import STORE_NAME
-from kvnode.storage.disk import BALLAST_NAME, RETAINED_PREFIX, DiskUsage
+from kvnode.storage.disk import BALLAST_NAME, DiskUsage
 
 LOG_SEGMENTS_MIN = 2
 """The active WAL segment cannot be deleted, so the WAL needs room for a second one."""
@@ -13,7 +13,7 @@ SIZE_BYTES_MIN = 256 * 1024
 """The smallest capacity that leaves usable space after the pages of an empty store."""
 CHEAP_BACKLOG_BYTES = 16 * 1024 * 1024
 """A backlog of this size is worth retaining in the WAL, however small the store is."""
-_OWN_PREFIXES = ("log-", "snapshot-", STORE_NAME, BALLAST_NAME)
+_OWN_PREFIXES = ("log-", STORE_NAME, BALLAST_NAME)
 
 
 class StorageSettings(Protocol):
@@ -86,10 +86,6 @@ def retention_bytes(usage: DiskUsage, capacity: Capacity, storage: StorageSettin
     free_bytes = usage.free_bytes
     if usage.quota_bytes:
         free_bytes = min(free_bytes, usage.quota_bytes - sum(usage.sizes.values()))
-    for name, size_bytes in usage.sizes.items():
-        if name.startswith(RETAINED_PREFIX):
-            free_bytes += size_bytes
-        elif name.startswith("snapshot-"):
-            free_bytes -= 2 * size_bytes  # Its rows are about to be written to partly empty pages.
+    free_bytes += usage.retained_bytes
     free_bytes -= capacity.reserve_bytes + LOG_SEGMENTS_MIN * storage.segment_size_bytes
     return max(0, min(free_bytes // 4, used_bytes + max(storage.segment_size_bytes, CHEAP_BACKLOG_BYTES)))

@@ -13,7 +13,6 @@ from typing import Final
 import google_crc32c
 
 from kvnode.storage.long_keys import CHILD_FLAG
-from kvnode.types import Shard
 
 SIZE_BYTES: Final = 8
 _RESIDUE: Final = 0x48674BC7
@@ -37,11 +36,15 @@ def is_key_intact(key: bytes, stored: bytes) -> bool:
     return _crc(key + stored[-8:-4]) == _RESIDUE
 
 
-def shard_of(key: bytes, stored: bytes) -> Shard:
-    """Return the shard of a corrupt row, correcting a single flipped bit in the shard prefix."""
-    shard = int.from_bytes(key[:2], "big")
+def prefix_of(key: bytes, stored: bytes) -> int:
+    """Return the first two bytes of a corrupt row's key, correcting a single flipped bit in them."""
+    prefix = int.from_bytes(key[:2], "big")
     for bit in range(16):
-        if is_key_intact((shard ^ 1 << bit).to_bytes(2, "big") + key[2:], stored):
-            shard ^= 1 << bit
-            break
-    return shard & ~CHILD_FLAG
+        if is_key_intact((prefix ^ 1 << bit).to_bytes(2, "big") + key[2:], stored):
+            return prefix ^ 1 << bit
+    return prefix
+
+
+def root_of(key: bytes, stored: bytes) -> int:
+    """Return the root of the side that a corrupt row belongs to (see `sides`)."""
+    return prefix_of(key, stored) & ~CHILD_FLAG

@@ -22,7 +22,7 @@ STORE_NAME = "store"
 APPLY_MARKER_NAME = "applying"
 """The file of `kvnode.process.apply_marker`."""
 _OWN_FILE = re.compile(
-    rf"log-.+|snapshot-.+|{BALLAST_NAME}|{data_format.FORMAT_NAME}(\.new)?|{STORE_NAME}|{APPLY_MARKER_NAME}"
+    rf"log-.+|{BALLAST_NAME}|{data_format.FORMAT_NAME}(\.new)?|{STORE_NAME}|{APPLY_MARKER_NAME}"
 )
 """The names of the entries that a node creates. Other entries, such as `lost+found`, are ignored."""
 

@@ -21,12 +21,15 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol, TypeVar
 
 from kvcommon import portable
 from kvnode.invariant import invariant
+
+T = TypeVar("T")
 
 SECTOR_SIZE_BYTES: Final = 512
 """The smallest unit that disks write atomically. Disks with larger sectors also satisfy the model."""
@@ -78,7 +81,7 @@ def lock_directory(directory: str | Path) -> int:
 
 
 class Disk(Protocol):
-    """The file operations that the WAL and snapshot staging need.
+    """The file operations that the WAL needs.
 
     Names are file names within one directory. Different threads may use different files concurrently.
 
@@ -146,6 +149,18 @@ def release_retained(disk: Disk) -> bool:
     for name in names:
         disk.remove(name)
     return bool(names)
+
+
+def retry_if_full(disk: Disk, transaction: Callable[[], T]) -> T:
+    """Run a transaction of the store. If it does not fit, release the retained segments and run it again.
+
+    The failure itself helps too, because it makes the pages that the previous transaction freed usable.
+    """
+    try:
+        return transaction()
+    except OutOfSpace:
+        release_retained(disk)
+        return transaction()
 
 
 class RealDisk:

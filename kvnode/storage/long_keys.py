@@ -1,6 +1,6 @@
 """Stores a key that is too long for LMDB as a path through a trie of LMDB rows (ADR 29).
 
-A *node* of the trie is a prefix of LMDB keys. The root of a shard is the shard's two bytes. To find a key,
+A *node* of the trie is a prefix of LMDB keys. A shard's root has two bytes (see `sides`). To find a key,
 append it to the root. If the result is shorter than `LINK_SIZE_BYTES`, it is the LMDB key of the row.
 Otherwise its first `LINK_SIZE_BYTES` are the key of a *link*, which is a row without a value, and the rest is
 appended to the link's child node in the same way.
@@ -19,8 +19,6 @@ from __future__ import annotations
 from hashlib import sha256
 from typing import Final
 
-from kvnode.types import Shard
-
 LINK_SIZE_BYTES: Final = 511
 """The size of the longest key that LMDB accepts. Only links have this size."""
 ROOT_SIZE_BYTES: Final = 2
@@ -29,19 +27,23 @@ LONG_KEY_FACTOR: Final = 3
 """A long key that shares no link with others takes up to this many times its size in LMDB's pages."""
 CHILD_FLAG: Final = 0x8000
 """The bit that is set in the shard number of all nodes except the root."""
+SIDE_FLAG: Final = 0x4000
+"""The bit that is set in the shard number of all nodes of a shard's second side."""
+LOCAL_FLAG: Final = 0x2000
+"""The bit that is set in the shard number of all nodes of a shard's local rows, which are on neither side."""
 _DIGEST_DROPPED_BYTES: Final = 28
 """A child inherits the other four bytes of its parent's digest, so that a subtree occupies adjacent pages."""
 
 
-def children_prefix(shard: Shard) -> bytes:
-    """Return the two bytes that all nodes of a shard except its root start with."""
-    return (shard | CHILD_FLAG).to_bytes(ROOT_SIZE_BYTES, "big")
+def children_prefix(root: int) -> bytes:
+    """Return the two bytes that all nodes below a root start with."""
+    return (root | CHILD_FLAG).to_bytes(ROOT_SIZE_BYTES, "big")
 
 
 def child_of(node: bytes, link: bytes) -> bytes:
     """Return the node that a link of `node` leads to."""
     if len(node) == ROOT_SIZE_BYTES:
-        # The first byte of the key gives the kind of row, which `Store.replace` needs to know.
+        # The first byte of the key gives the kind of row, so rows of one kind stay together.
         inherited = children_prefix(int.from_bytes(node, "big")) + link[2:3]
     else:
         inherited = node[:-_DIGEST_DROPPED_BYTES]

@@ -1,7 +1,8 @@
 """The on-disk store: the ordered rows of all shards in LMDB, updated by atomic, synced transactions.
 
-Each LMDB key is a 2-byte shard number followed by the row's key. A key that is too long for that takes
-several LMDB rows (see `long_keys`). The store does not otherwise interpret keys or values.
+Each LMDB key is two bytes that name a shard and one of its sides (see `sides`), followed by the row's key. A
+key that is too long for that takes several LMDB rows (see `long_keys`). Apart from the prefix of
+local rows, the store does not interpret keys or values.
 
 Invariants:
 - A commit is atomic, even across a power failure, and is durable when `commit` returns (see `write_back`).
@@ -10,17 +11,17 @@ Invariants:
 - No read transaction outlives the next commit, unless a scan or snapshot still uses it. LMDB cannot reuse
   pages that an old reader may need.
 
-`commit`, `replace`, `scrub`, `repack` and compaction run on the flush thread. `get`, `scan`, `count` and the
-tests of the page cache run on the event loop's thread, and `snapshot` and `load` on any thread.
-`store_reader` implements the reads.
+All writes, `scrub` and compaction run on the flush thread. `get`, `scan`, `count` and the tests of the page
+cache run on the event loop's thread, and `snapshot` and `load` on any thread. `store_reader` implements the
+reads.
 """
 
 from __future__ import annotations
 
 import errno
 import os
-import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import sys
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from itertools import islice
@@ -31,16 +32,16 @@ import lmdb
 
 from kvcommon import portable
 from kvnode.errors import RESTORE_ADVICE, Corrupt
-from kvnode.storage import checksums
+from kvnode.storage import checksums, sides
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.io_budget import IoBudget
-from kvnode.storage.long_keys import LINK_SIZE_BYTES, children_prefix, path_of
+from kvnode.storage.long_keys import LINK_SIZE_BYTES, LOCAL_FLAG, end_of, path_of
 from kvnode.storage.page_cache import PageCache
 from kvnode.storage.read_ahead import ReadAhead
 from kvnode.storage.store_copy import CopyFailed, Pace, StoreCopy, remove_copies, used_bytes
-from kvnode.storage.store_reader import StoreReader, is_empty, seek
+from kvnode.storage.store_reader import StoreReader, is_empty, local_root, seek, shard_of
 from kvnode.storage.write_back import DATA_NAME, NO_SPACE, Start, WriteBack, undo_interrupted_commit
-from kvnode.types import Extent, Shard, Span
+from kvnode.types import LOCAL_PREFIX, Extent, Shard, Span
 
 CHUNK_ROWS = 64
 """The number of rows written or deleted per batch, which takes up to half a millisecond."""
@@ -56,8 +57,6 @@ IO_ERRORS_MAX = 8
 """The number of transactions in a row that may fail with EIO although the disk has space afterwards."""
 REPACK_AFTER_SHARE = 1 / 32
 """The share of rows that must be deleted before a repack is worth a pass over the whole store."""
-REUSED_ROWS_MAX = 250_000
-"""The number of large rows that `replace` can leave in place. Their keys are held in memory."""
 COLD_FILE_BYTES_MIN = 32 * 1024 * 1024
 """A smaller file counts as cached, because read-ahead loads all of it in a few hundred reads."""
 READ_AHEAD_BYTES = 128 * 1024
@@ -76,6 +75,8 @@ class StoreUsage(NamedTuple):
     """The LMDB page size. Changing one row may copy a whole page."""
     has_old_reader: bool = False
     """True if a backup or a snapshot prevents freed pages from being reused."""
+    inactive_bytes: int = 0
+    """The estimated part of `used_bytes` that inactive rows take, and that their deletion will free."""
 
 
 class _NoGain(Exception):
@@ -83,7 +84,13 @@ class _NoGain(Exception):
 
 
 class Store(Protocol):
-    """Ordered rows, grouped by shard. Keys have 1 to 8,192 bytes. Any read may raise `CorruptRow`."""
+    """Ordered rows, grouped by shard. Keys have 1 to 8,192 bytes. Any read may raise `CorruptRow`.
+
+    A shard may also have *inactive* rows, which are durable but which no read sees. To replace a shard's
+    rows, `sweep` until it has no inactive rows, `stage` the new ones, `switch`, and `sweep` the old ones.
+    Other transactions may run between these steps, and a crash leaves the old rows or the new ones active.
+    Rows whose keys start with `LOCAL_PREFIX` are always active, and must not be staged.
+    """
 
     corrupt_shards: dict[Shard, str]
     """The shards in which a corrupt row was found since they were last replaced, with a description."""
@@ -131,12 +138,25 @@ class Store(Protocol):
             DiskFailed: The transaction may or may not be durable, and all later writes will fail.
         """
 
-    def replace(self, shard: Shard, keep: bytes, rows: Iterable[Row]) -> None:
-        """Replace a shard's rows in one atomic, synced transaction.
+    def stage(self, shard: Shard, rows: Iterable[Row]) -> None:
+        """Add inactive rows to a shard in one atomic, synced transaction. Raises the errors of `commit`."""
 
-        `keep` is empty or one byte. Existing keys that start with that byte are preserved. Raises the same
-        errors as `commit`. If iterating over `rows` raises, nothing is changed.
+    def switch(self, shard: Shard, keeps_local: bool) -> None:
+        """Exchange a shard's active and inactive rows in one atomic, synced transaction.
+
+        Local rows are deleted unless `keeps_local` is set, and also if they are known to be corrupt. Raises
+        the same errors as `commit`.
         """
+
+    def sweep(self, shard: Shard, size_bytes: int, pace: Pace) -> bool:
+        """Delete about `size_bytes` of a shard's inactive rows. Return True if none are left.
+
+        Raises the same errors as `commit`.
+        """
+
+    @property
+    def shards_with_inactive_rows(self) -> list[Shard]:
+        """The shards that are known to have inactive rows. Only `sweep` proves that a shard has none."""
 
     def snapshot(self, shard: Shard) -> AbstractContextManager[Iterable[Row]]:
         """Return a context manager with the shard's rows in order, as of the moment it is entered."""
@@ -249,6 +269,7 @@ class LmdbStore:
         self.scan = self._reader.scan
         self.count = self._reader.count
         self._page_bytes: int = self._env.stat()["psize"]
+        self._read_sides()
         # Deletes before the restart are unknown, so assume the worst.
         self._deleted_rows: int = self._env.stat()["entries"]
         if not is_read_only:
@@ -260,6 +281,18 @@ class LmdbStore:
                     raise OutOfSpace(f"no space to open the store in {self._directory}") from error
                 raise
             portable.sync_directory(self._directory)
+
+    def _read_sides(self) -> None:
+        try:
+            with self._env.begin() as txn, txn.cursor() as cursor:
+                self._sides_version, self._flagged = sides.read_record(cursor, self._directory)
+                roots = list(sides.roots_in_use(cursor))
+        except lmdb.Error as error:
+            raise self._reader.read_error(error) from error
+        self._reader.set_flagged(self._flagged)
+        for root in roots:
+            if not root & LOCAL_FLAG and root.to_bytes(2) != self._reader.root(shard_of(root)):
+                self._reader.inactive_bytes[shard_of(root)] = 0
 
     @property
     def _env(self) -> Any:
@@ -287,12 +320,14 @@ class LmdbStore:
         deleted_rows = 0
         with self._transaction() as (txn, cursor):
             for shard, changes in rows.items():
-                prefix = self._reader.prefix(shard)
-                long_size_bytes = LINK_SIZE_BYTES - len(prefix)
+                side = self._reader.root(shard)
+                local = local_root(shard)
+                long_size_bytes = LINK_SIZE_BYTES - len(side)
                 pending = iter(changes)
                 while chunk := list(islice(pending, CHUNK_ROWS)):
                     puts: list[Row] = []
                     for key, value in chunk:
+                        prefix = local if key[:1] == LOCAL_PREFIX else side
                         if len(key) >= long_size_bytes:
                             deleted_rows += self._change_long(txn, cursor, prefix, key, value)
                             continue
@@ -331,49 +366,70 @@ class LmdbStore:
             deleted_rows += txn.delete(link)
         return deleted_rows
 
-    def replace(self, shard: Shard, keep: bytes, rows: Iterable[Row]) -> None:
-        self.discard_compaction()
+    def stage(self, shard: Shard, rows: Iterable[Row]) -> None:
+        root = sides.other_side(self._reader.root(shard))
+        with self._side_transaction(shard) as (txn, cursor):
+            if not self._sides_version:
+                sides.write_record(cursor, 0, [])
+            for prefix in sides.prefixes_of(root):
+                sides.reorder_corrupt_keys(cursor, end_of(prefix), self._page_bytes)
+            with sides.page_break_after(txn, root, self._page_bytes):
+                pending = self._stored_rows(root, rows)
+                while chunk := list(islice(pending, CHUNK_ROWS)):
+                    cursor.putmulti(chunk)
+
+    def switch(self, shard: Shard, keeps_local: bool) -> None:
+        old = self._reader.root(shard)
+        flagged = sorted({*self._flagged} ^ {shard})
+        with self._side_transaction(shard) as (_, cursor):
+            # A corrupt key at an edge of the old side would fail the reads of the rows next to it.
+            for bound in sides.bounds_of(old):
+                sides.reorder_corrupt_keys(cursor, bound, self._page_bytes, old)
+            if not keeps_local:
+                sides.delete_rows(cursor, local_root(shard), sys.maxsize, self._page_bytes, iter)
+            elif shard in self.corrupt_shards:
+                sides.delete_corrupt_rows(cursor, local_root(shard))
+            sides.write_record(cursor, self._sides_version + 1, flagged)
+        self._sides_version += 1
+        self._flagged = flagged
+        self._reader.set_flagged(flagged)
+        self.corrupt_shards.pop(shard, None)
+
+    def sweep(self, shard: Shard, size_bytes: int, pace: Pace) -> bool:
+        root = sides.other_side(self._reader.root(shard))
         try:
-            with self._transaction() as (txn, cursor):
-                self._replace(txn, cursor, shard, keep, rows)
+            with self._env.begin() as txn, txn.cursor() as cursor:
+                is_swept = all(is_empty(cursor, prefix) for prefix in sides.prefixes_of(root))
+        except lmdb.Error as error:
+            raise self._reader.read_error(error) from error
+        if not is_swept:
+            with self._side_transaction(shard) as (_, cursor):
+                is_swept = sides.delete_rows(cursor, root, size_bytes, self._page_bytes, pace)
+        if is_swept:
+            self._reader.inactive_bytes.pop(shard, None)
+        return is_swept
+
+    @property
+    def shards_with_inactive_rows(self) -> list[Shard]:
+        return sorted(self._reader.inactive_bytes)
+
+    @contextmanager
+    def _side_transaction(self, shard: Shard) -> Iterator[tuple[lmdb.Transaction, lmdb.Cursor]]:
+        """Open a write transaction whose growth counts as inactive rows of the shard.
+
+        The size of the rows that a switch makes inactive is unknown. They inherit that of the staged rows.
+        """
+        if self._copy is not None:
+            self.discard_compaction()
+        before = used_bytes(self._env)
+        try:
+            with self._transaction() as opened:
+                yield opened
         except OutOfSpace:
             self._trim_file()
             raise
-        self.corrupt_shards.pop(shard, None)
-
-    def _replace(
-        self, txn: lmdb.Transaction, cursor: Any, shard: Shard, keep: bytes, rows: Iterable[Row]
-    ) -> None:
-        """Replace a shard's rows within `txn`.
-
-        A transaction cannot reuse the pages that it frees, so unchanged large rows stay in place.
-        """
-        prefix = self._reader.prefix(shard)
-        large: set[bytes] = set()
-
-        def is_unwanted(key: bytes, value: bytes) -> bool:
-            if key[2:3] == keep:
-                return False
-            if self._uses_overflow_pages(value) and len(large) < REUSED_ROWS_MAX and not self.corrupt_shards:
-                large.add(key)
-            return key not in large
-
-        # Delete corrupt rows first. While its neighbors are deleted, a corrupt key could become a separator
-        # key in a branch page.
-        prefixes = (prefix, children_prefix(shard))
-        if shard in self.corrupt_shards:
-            for part in prefixes:
-                self._delete(cursor, shard, part, lambda key, value: False)
-        for part in prefixes:
-            self._delete(cursor, shard, part, is_unwanted)
-        pending = self._stored_rows(prefix, rows)
-        while chunk := list(islice(pending, CHUNK_ROWS)):
-            cursor.putmulti(
-                [(key, value) for key, value in chunk if key not in large or txn.get(key) != value]
-            )
-            large.difference_update(key for key, _ in chunk)
-        for key in sorted(large):
-            txn.delete(key)
+        inactive_bytes = self._reader.inactive_bytes
+        inactive_bytes[shard] = max(0, inactive_bytes.get(shard, 0) + used_bytes(self._env) - before)
 
     def _stored_rows(self, root: bytes, rows: Iterable[Row]) -> Iterator[Row]:
         """Yield the LMDB rows that hold `rows`. A link is repeated for every key behind it."""
@@ -388,34 +444,12 @@ class LmdbStore:
         return len(stored) > self._page_bytes // 2
 
     def _trim_file(self) -> None:
-        """Truncate the pages that a failed transaction appended, because staging files need that space."""
+        """Truncate the pages that a failed transaction appended, because the WAL may need that space."""
         path = os.path.join(self._directory, DATA_NAME)
         committed_bytes = (self._env.info()["last_pgno"] + 1) * self._page_bytes
         with suppress(OSError):
             if os.stat(path).st_size > committed_bytes:
                 os.truncate(path, committed_bytes)
-
-    def _delete(
-        self, cursor: Any, shard: Shard, prefix: bytes, is_unwanted: Callable[[bytes, bytes], bool]
-    ) -> None:
-        """Delete the shard's rows under `prefix` that are corrupt, or for which `is_unwanted` is true."""
-        seen = 0
-        found = seek(cursor, prefix, False)
-        while found:
-            key, value = cursor.item()
-            if key[:2] > prefix and checksums.is_key_intact(key, value):
-                break
-            if checksums.is_intact(key, value):
-                should_delete = key[:2] == prefix and is_unwanted(key, value)
-            else:
-                should_delete = checksums.shard_of(key, value) == shard
-            if should_delete:
-                found = cursor.delete() and bool(cursor.key())
-            else:
-                found = cursor.next()
-            seen += 1
-            if seen % CHUNK_ROWS == 0:
-                time.sleep(YIELD_S)
 
     def scrub(self, after: bytes, size_bytes: int) -> tuple[bytes, int]:
         checked = 0
@@ -439,8 +473,8 @@ class LmdbStore:
 
     @contextmanager
     def snapshot(self, shard: Shard) -> Iterator[Iterable[Row]]:
-        txn = self._env.begin(buffers=False)
-        rows = self._reader.rows(txn, shard, b"", None, False)
+        txn, root = self._reader.begin_snapshot(shard)
+        rows = self._reader.rows(txn, shard, root, b"", None, False)
         try:
             yield rows
         finally:
@@ -460,7 +494,8 @@ class LmdbStore:
         has_old_reader = any(txn.isdigit() and int(txn) < reused_from for txn in readers)
         used = self._used_bytes_before
         used = used_bytes(env) if used is None else used
-        return StoreUsage(self.size_bytes, used, env.stat()["psize"], has_old_reader)
+        inactive = min(used, sum(self._reader.inactive_bytes.copy().values()))
+        return StoreUsage(self.size_bytes, used, env.stat()["psize"], has_old_reader, inactive)
 
     @property
     def may_be_sparse(self) -> bool:

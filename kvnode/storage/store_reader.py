@@ -14,14 +14,15 @@ import lmdb
 from kvnode.errors import Corrupt, CorruptRow
 from kvnode.storage import checksums
 from kvnode.storage.disk import DiskFailed
-from kvnode.storage.long_keys import LINK_SIZE_BYTES, child_of, end_of, path_of
+from kvnode.storage.long_keys import LINK_SIZE_BYTES, LOCAL_FLAG, SIDE_FLAG, child_of, end_of, path_of
 from kvnode.storage.page_cache import PageCache, Probe
-from kvnode.types import Extent, Shard, Span
+from kvnode.types import LOCAL_PREFIX, Extent, Shard, Span
 
 Row = tuple[bytes, bytes]
 _LINK_SIZES: Final = frozenset([LINK_SIZE_BYTES] + [LINK_SIZE_BYTES ^ 1 << bit for bit in range(16)])
 """The key size of a link, and what one flipped bit can turn it into."""
 _LINK_SIZE_MIN: Final[int] = min(_LINK_SIZES)
+_LOCAL_END: Final = end_of(LOCAL_PREFIX)
 _KEY_BYTES_PER_COUNT: Final = 16
 _VALUE_BYTES_PER_COUNT: Final = 512
 """Scanning this much of a value, or the amount above of a long key, takes about as long as counting a key."""
@@ -39,18 +40,22 @@ class StoreReader:
         self.corrupt_shards: dict[Shard, str] = {}
         self.skipped: dict[Shard, dict[bytes, None]] | None = None
         """If set to a dict, reads treat corrupt rows as absent and record their keys here by shard."""
+        self.inactive_bytes: dict[Shard, int] = {}
+        """The shards that have inactive rows, with the estimated space of those rows."""
         self._directory = directory
         self._lock = threading.Lock()
         self._shared: _SharedRead | None = None
-        self._prefixes: dict[Shard, bytes] = {}
+        self._roots = Roots([])
 
     def get(self, shard: Shard, key: bytes) -> bytes | None:
         """Return the value, or None."""
-        sought = self.prefix(shard) + key
-        if len(sought) >= LINK_SIZE_BYTES:
-            sought = path_of(self.prefix(shard), key)[1]
         try:
-            cursor = self._begin().cursor
+            shared = self._begin()
+            root = local_root(shard) if key.startswith(LOCAL_PREFIX) else shared.roots.of(shard)
+            sought = root + key
+            if len(sought) >= LINK_SIZE_BYTES:
+                sought = path_of(root, key)[1]
+            cursor = shared.cursor
             if not cursor.set_range(sought):
                 has_previous = cursor.last()
             else:
@@ -72,15 +77,31 @@ class StoreReader:
     def scan(self, shard: Shard, start: bytes, end: bytes | None, reverse: bool = False) -> Iterator[Row]:
         """Iterate over a point-in-time view of [start, end) in byte order, or in reverse."""
         try:
-            txn = self._begin().txn
+            shared = self._begin()
         except lmdb.Error as error:
             raise self.read_error(error) from error
-        return iter(self.rows(txn, shard, start, end, reverse))
+        return iter(self.rows(shared.txn, shard, shared.roots.of(shard), start, end, reverse))
 
-    def rows(self, txn: Any, shard: Shard, start: bytes, end: bytes | None, reverse: bool) -> Rows:
-        """Iterate over [start, end) within the transaction `txn`."""
-        root = self.prefix(shard)
-        return Rows(self, txn, root, b"", root + start, self._limit(shard, end), reverse)
+    def rows(
+        self, txn: Any, shard: Shard, root: bytes, start: bytes, end: bytes | None, reverse: bool
+    ) -> Rows:
+        """Iterate over [start, end) of the side `root` and its local rows, within the transaction `txn`."""
+        if not _has_local_keys(start, end):
+            return Rows(self, txn, root, b"", root + start, _limit(root, end), reverse)
+        parts = [
+            Rows(self, txn, node, b"", node + first, _limit(node, limit), reverse)
+            for node, first, limit in _split_at_local_keys(shard, root, start, end)
+        ]
+        if reverse:
+            parts.reverse()
+        for index in range(1, len(parts)):
+            parts[index - 1].following = parts[index]
+        return parts[0]
+
+    def begin_snapshot(self, shard: Shard) -> tuple[Any, bytes]:
+        """Return a new read transaction, and the root of the shard's rows in it."""
+        with self._lock:
+            return self.env.begin(buffers=False), self._roots.of(shard)
 
     def count(self, shard: Shard, start: bytes, end: bytes | None, rows_max: int) -> tuple[int, bytes | None]:
         """Count up to `rows_max` rows of [start, end). Return the count and the next key, if there is one.
@@ -89,37 +110,51 @@ class StoreReader:
         between two intact keys of the range belongs to the range, whatever its key has become. A link stands
         for any number of rows, so the count continues as a scan from the first row that may be a link.
         """
-        first = self.prefix(shard) + start
-        limit = self._limit(shard, end)
-        if len(first) >= LINK_SIZE_BYTES:
-            return self._count_by_scan(shard, start, end, rows_max)
         try:
-            cursor = self._begin().cursor
-            is_on_row = seek(cursor, first, False)
-            while is_on_row and self._verified_key(cursor) < first:
-                is_on_row = cursor.next()
-            if not is_on_row:
-                return 0, None
-            count = 0
-            keys: Iterator[bytes] = cursor.iternext(True, False)
-            for key in keys:
-                may_be_link = len(key) >= _LINK_SIZE_MIN and len(key) in _LINK_SIZES
-                if key >= limit or count == rows_max or may_be_link:
-                    following = self._verified_key(cursor)
-                    if cursor.prev():
-                        self._verified_key(cursor)
-                    if following >= limit:
-                        return count, None
-                    if not may_be_link:
-                        return count, following[2:]
-                    scanned, rest = self._count_by_scan(shard, following[2:], end, rows_max - count)
-                    return count + scanned, rest
-                count += 1
-            cursor.last()
-            self._verified_key(cursor)
-            return count, None
+            shared = self._begin()
+            root = shared.roots.of(shard)
+            if not _has_local_keys(start, end):
+                return self._count(shared.cursor, shard, root, start, end, rows_max)
+            total = 0
+            for node, first, limit in _split_at_local_keys(shard, root, start, end):
+                count, rest = self._count(shared.cursor, shard, node, first, limit, rows_max - total)
+                total += count
+                if rest is not None:
+                    return total, rest
+            return total, None
         except lmdb.Error as error:
             raise self.read_error(error) from error
+
+    def _count(
+        self, cursor: Any, shard: Shard, root: bytes, start: bytes, end: bytes | None, rows_max: int
+    ) -> tuple[int, bytes | None]:
+        first = root + start
+        limit = _limit(root, end)
+        if len(first) >= LINK_SIZE_BYTES:
+            return self._count_by_scan(shard, start, end, rows_max)
+        is_on_row = seek(cursor, first, False)
+        while is_on_row and self._verified_key(cursor) < first:
+            is_on_row = cursor.next()
+        if not is_on_row:
+            return 0, None
+        count = 0
+        keys: Iterator[bytes] = cursor.iternext(True, False)
+        for key in keys:
+            may_be_link = len(key) >= _LINK_SIZE_MIN and len(key) in _LINK_SIZES
+            if key >= limit or count == rows_max or may_be_link:
+                following = self._verified_key(cursor)
+                if cursor.prev():
+                    self._verified_key(cursor)
+                if following >= limit:
+                    return count, None
+                if not may_be_link:
+                    return count, following[2:]
+                scanned, rest = self._count_by_scan(shard, following[2:], end, rows_max - count)
+                return count + scanned, rest
+            count += 1
+        cursor.last()
+        self._verified_key(cursor)
+        return count, None
 
     def _count_by_scan(
         self, shard: Shard, start: bytes, end: bytes | None, budget: int
@@ -138,7 +173,7 @@ class StoreReader:
     ) -> tuple[list[Extent], int]:
         """Implement `Store.missing_pages`."""
         probe = Probe(cache, work_max)
-        root = self.prefix(shard)
+        root = self.root(shard)
         if isinstance(rows, Span):
             probe.span(root, rows)
         else:
@@ -151,15 +186,19 @@ class StoreReader:
             self.on_corrupt_row(key, stored)
         return key
 
-    def prefix(self, shard: Shard) -> bytes:
-        """Return the two bytes that the LMDB keys of a shard start with."""
-        prefix = self._prefixes.get(shard)
-        if prefix is None:
-            prefix = self._prefixes[shard] = shard.to_bytes(2, "big")
-        return prefix
+    def root(self, shard: Shard) -> bytes:
+        """Return the root of the shard's active side."""
+        return self._roots.of(shard)
 
-    def _limit(self, shard: Shard, end: bytes | None) -> bytes:
-        return self.prefix(shard + 1) if end is None else self.prefix(shard) + end
+    def set_flagged(self, shards: list[Shard]) -> None:
+        """Make later reads use the side with `SIDE_FLAG` for these shards, and the other side for the rest.
+
+        A transaction keeps the roots that it began with. The caller must have committed the switch, and must
+        not have deleted any of the old rows yet, so that every transaction finds its sides complete.
+        """
+        with self._lock:
+            self._roots = Roots(shards)
+        self.release()
 
     def _begin(self) -> _SharedRead:
         """Return the read transaction that all reads share until `release`, and begin it if necessary."""
@@ -168,7 +207,7 @@ class StoreReader:
             # Without the lock, a transaction that began before a commit could be stored after `release` has
             # dropped its predecessor, and reads would be stale.
             with self._lock:
-                shared = _SharedRead(self.env.begin(buffers=False))
+                shared = _SharedRead(self.env.begin(buffers=False), self._roots)
                 self._shared = shared
         return shared
 
@@ -186,12 +225,19 @@ class StoreReader:
         old.clear()  # Freeing a large file is slow, so it happens outside the lock.
 
     def record_corruption(self, key: bytes, stored: bytes) -> Shard:
-        """Record a corrupt row, and return the shard that it belongs to."""
-        shard = checksums.shard_of(key, stored)
-        self.corrupt_shards[shard] = (
-            f"row {key[2:82]!r} in {self._directory} fails its checksum or is out of order"
-        )
+        """Record a corrupt row unless it is inactive, and return the shard that it belongs to."""
+        root = checksums.root_of(key, stored)
+        shard = shard_of(root)
+        if not self._is_inactive(root):
+            self.corrupt_shards[shard] = (
+                f"row {key[2:82]!r} in {self._directory} fails its checksum or is out of order"
+            )
         return shard
+
+    def _is_inactive(self, root: int) -> bool:
+        """Return True if the root is the inactive side of a shard that is known to have inactive rows."""
+        shard = shard_of(root)
+        return shard in self.inactive_bytes and root ^ SIDE_FLAG == int.from_bytes(self.root(shard), "big")
 
     def on_corrupt_row(self, key: bytes, stored: bytes, whole_key: bytes | None = None) -> None:
         """Record a corrupt row, and raise `CorruptRow` unless corrupt rows are being skipped.
@@ -206,7 +252,8 @@ class StoreReader:
                 f"shard {shard}: a stored row is corrupt on this node; other replicas may have it intact",
                 shard=shard,
             )
-        self.skipped.setdefault(shard, {})[whole_key or key[2:]] = None
+        if not self._is_inactive(checksums.root_of(key, stored)):
+            self.skipped.setdefault(shard, {})[whole_key or key[2:]] = None
 
     def read_error(self, error: Exception) -> Exception:
         """Translate an error of LMDB, and drop the shared transaction, which LMDB has invalidated."""
@@ -217,11 +264,27 @@ class StoreReader:
         return DiskFailed(message)
 
 
+class Roots:
+    """The roots of the shards' active sides between two switches."""
+
+    def __init__(self, flagged: list[Shard]) -> None:
+        self._roots = {shard: (shard | SIDE_FLAG).to_bytes(2, "big") for shard in flagged}
+
+    def of(self, shard: Shard) -> bytes:
+        """Return the two bytes that the LMDB keys of a shard start with."""
+        root = self._roots.get(shard)
+        if root is None:
+            root = shard.to_bytes(2, "big")
+            self._roots[shard] = root
+        return root
+
+
 class _SharedRead:
     """A read transaction, with a cursor for the reads that finish within one call."""
 
-    def __init__(self, txn: Any) -> None:
+    def __init__(self, txn: Any, roots: Roots) -> None:
         self.txn = txn
+        self.roots = roots
         self.cursor = txn.cursor()
 
 
@@ -252,6 +315,8 @@ class Rows:
         self._reverse = reverse
         self._items: Iterator[Row] | None = None
         self._child: Rows | None = None
+        self.following: Rows | None = None
+        """The rows to continue with after these."""
 
     def __iter__(self) -> Iterator[Row]:
         # A compiled `__next__` would build a traceback for the `StopIteration` of every scan.
@@ -288,8 +353,10 @@ class Rows:
                         return row
         except lmdb.Error as error:
             raise self._reader.read_error(error) from error
+        following = self.following
         self.close()
-        return None
+        self._child = following
+        return None if following is None else following._next()
 
     def _behind(self, link: bytes) -> Rows:
         """Return the rows of the range that a link stands for."""
@@ -311,6 +378,7 @@ class Rows:
         self._txn = None
         self._items = iter(())
         self._child = None
+        self.following = None
 
 
 def seek(cursor: Any, bound: bytes, reverse: bool) -> bool:
@@ -338,6 +406,39 @@ def is_empty(cursor: Any, node: bytes) -> bool:
             return not key.startswith(node)
         is_on_row = cursor.next()
     return True
+
+
+def shard_of(root: int) -> Shard:
+    """Return the shard that a root belongs to."""
+    return root & ~(SIDE_FLAG | LOCAL_FLAG)
+
+
+def local_root(shard: Shard) -> bytes:
+    """Return the root of a shard's local rows."""
+    return (shard | LOCAL_FLAG).to_bytes(2, "big")
+
+
+def _has_local_keys(start: bytes, end: bytes | None) -> bool:
+    return start < _LOCAL_END and (end is None or end > LOCAL_PREFIX)
+
+
+def _split_at_local_keys(
+    shard: Shard, root: bytes, start: bytes, end: bytes | None
+) -> list[tuple[bytes, bytes, bytes | None]]:
+    """Split a range that has local keys into parts with one root each. Return their roots and bounds."""
+    parts: list[tuple[bytes, bytes, bytes | None]] = []
+    if start < LOCAL_PREFIX:
+        parts.append((root, start, LOCAL_PREFIX))
+    parts.append(
+        (local_root(shard), max(start, LOCAL_PREFIX), _LOCAL_END if end is None else min(end, _LOCAL_END))
+    )
+    if end is None or end > _LOCAL_END:
+        parts.append((root, _LOCAL_END, end))
+    return parts
+
+
+def _limit(root: bytes, end: bytes | None) -> bytes:
+    return end_of(root) if end is None else root + end
 
 
 def _row_at(cursor: Any) -> Row:

@@ -14,13 +14,13 @@ from kvnode.runtime.durable_ring import DurableRing, Kind
 from kvnode.runtime.event_log import LEADERSHIPS, NODE_EVENTS
 from kvnode.runtime.wal_replay import Identity, replay
 from kvnode.shard.row_layout import DATA, META, Position
-from kvnode.shard.row_validation import checked
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.memtable import Table
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, NodeRecord
 from kvnode.storage.snapshot import decode_chunk, encode_chunks
 from tests.fuzz.shard_rows import SHARD, rows, store_of
 from tests.support.hypothesis_profile import fuzz
+from tests.support.snapshot_rows import checked
 
 ROWS = rows()
 AT = StateMachine.position(dict(ROWS)[META])

@@ -175,14 +175,14 @@ def test_foreign_data_directory_is_rejected_at_startup(
 def test_newer_data_format_is_rejected_without_modifying_files(cluster: Playground) -> None:
     """The error names the release that can read the directory.
 
-    The node does not even touch the ballast, the spare segment or the remains of an incomplete snapshot.
+    The node does not even touch the ballast, the spare segment or the remains of a compaction.
     """
     cluster.stop("n1")
     node = cluster.node("n1")
     format_file = node.data_path / "FORMAT"
     original = format_file.read_text()
-    leftover = node.data_path / "snapshot-3"
-    leftover.write_text("half a snapshot")
+    leftover = node.data_path / "store" / "copy-3"
+    leftover.write_text("half a copy")
     (node.data_path / "ballast").unlink()
     format_file.write_text("kvnode data format 9\nwritten by kvnode 9.1.0\n")
     before = {path: (path.stat().st_mtime_ns, path.stat().st_size) for path in node.data_path.rglob("*")}

@@ -240,3 +240,31 @@ def test_follower_without_room_for_its_backlog_catches_up_after_deletes() -> Non
             harness.await_log(cluster, "n3", "snapshot rejected")
             assert kvctl(cluster, "del", "--prefix", "fill/", "--yes").returncode == 0
             harness.await_agreement(cluster)
+            harness.until(lambda: not harness.statuses(cluster)["n3"].store_full, what="room on n3")
+
+
+@pytest.mark.any_transport
+def test_store_returns_to_its_quota_after_a_snapshot() -> None:
+    """The old rows and the new ones together exceed the quota."""
+    quota_bytes = 8 * MIB
+    settings = {
+        **SETTINGS,
+        **harness.SMALL_STORAGE,
+        **harness.EARLY_SNAPSHOTS,
+        "storage.quota_bytes": quota_bytes,
+    }
+    with start_cluster(3, settings, shards=1) as cluster, harness.connect_sync(cluster) as kv:
+
+        def write() -> None:
+            for number in range(42):
+                kv.put(f"fill/{number}", os.urandom(100_000), timeout=60)
+
+        write()
+        harness.await_agreement(cluster)
+        cluster.stop("n3")
+        write()
+        cluster.start("n3")
+        harness.await_log(cluster, "n3", "compacted")
+        harness.await_agreement(cluster)
+        files = cluster.node("n3").data_path.rglob("*")
+        assert sum(path.stat().st_blocks * 512 for path in files) <= quota_bytes

@@ -84,6 +84,7 @@ SMALL: Bounds = (
     Bound("EVENTUAL_BATCH_WRITES_MAX", (2, 8)),
     Bound("EVENTUAL_BATCH_SIZE_BYTES_MAX", (256, 4 * KIB)),
     Bound("SNAPSHOT_CHUNK_SIZE_BYTES", (KIB, 4 * KIB)),
+    Bound("SNAPSHOT_STEP_SIZE_BYTES", (KIB, 8 * KIB)),
     Bound("SNAPSHOTS_SENT_AT_ONCE_MAX", (1,)),
     Bound("PAUSE_SIZE_BYTES_MIN", (0, 128 * KIB), flusher),
     # The workloads' transactions read their ranges in one page.

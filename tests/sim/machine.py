@@ -18,7 +18,6 @@ from kvnode.environment import Environment
 from kvnode.errors import Corrupt, KvnodeError, NotAMember, StaleDataDir, WrongCluster
 from kvnode.invariant import InvariantViolated
 from kvnode.membership.bootstrap import Bootstrapper, NoCluster
-from kvnode.membership.replica_manager import KEEP_NO_ROWS
 from kvnode.node import Node
 from kvnode.peer.transport import OnRelayResponse, RelayReceiver
 from kvnode.protocol.placement.cluster_map import ClusterMap
@@ -26,12 +25,15 @@ from kvnode.security.audit import Audit
 from kvnode.security.authenticator import Authenticator
 from kvnode.server import CLOSE_MAX, add_services, build_metrics
 from kvnode.shard.pending_rows import LOCAL
+from kvnode.shard.row_layout import META
+from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.superseded import parse_operation_id
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.types import NodeName, Shard
 from tests.support.cluster_map import bootstrap_map
 from tests.support.memory_store import MemoryStore
 from tests.support.node_services import serve
+from tests.support.snapshot_rows import checked
 
 from .disk import SimulatedDisk
 from .durable import DurableNode
@@ -127,23 +129,31 @@ class SimNode:
         self.store.free_bytes = self.disk.free_bytes
 
     def _watch_store(self) -> None:
-        original = self.store.replace
+        original = self.store.switch
 
-        def replace(shard: Shard, keep: bytes, rows: Any) -> None:
+        def switch(shard: Shard, keeps_local: bool) -> None:
             kept = dict(self.store.scan(shard, LOCAL, LOCAL_END))
-            if keep == KEEP_NO_ROWS:  # The replica was removed.
+            is_removal = not keeps_local and shard not in self.store.shards_with_inactive_rows
+            if is_removal:
                 self.durable.on_replica_removed(shard)
-            original(shard, keep, rows)
+            original(shard, keeps_local)
             self.durable.on_replaced(shard)
-            if keep == KEEP_NO_ROWS:
+            if is_removal:
                 return
+            rows = (row for row in self.store.scan(shard, b"", None) if not row[0].startswith(LOCAL))
+            try:
+                checked(rows, StateMachine.position(self.store.get(shard, META)))
+            except Corrupt as error:
+                self.world.violate(
+                    "a switch activates exactly one whole snapshot", f"{self.name}, shard {shard}: {error}"
+                )
             if kept != dict(self.store.scan(shard, LOCAL, LOCAL_END)):
                 self.world.violate(
                     "a snapshot preserves replica-local rows",
                     f"{self.name}, shard {shard}: {list(kept)}",
                 )
 
-        self.store.replace = replace  # type: ignore[method-assign]
+        self.store.switch = switch  # type: ignore[method-assign]
 
     @property
     def up(self) -> bool:

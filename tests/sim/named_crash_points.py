@@ -93,17 +93,13 @@ NODE_RECORDS = {
 RECORDS = ("hard state", "entry", "snapshot mark", "eventual write", *NODE_RECORDS.values(), "failure event")
 DISK_OPERATIONS = (
     "preallocate log-spare",
-    "preallocate snapshot",
     "write log-spare",
     "write log",
-    "write snapshot",
     "sync log-spare",
     "sync log",
-    "sync snapshot",
     "rename log-spare",
     "remove log",
     "remove log-spare",
-    "remove snapshot",
     "preallocate FORMAT.new",
     "write FORMAT.new",
     "sync FORMAT.new",
@@ -116,7 +112,9 @@ STEPS = (
     "freezing",
     "WAL truncation",
     "store commit",
-    "store replacement",
+    "store staging",
+    "store switch",
+    "store sweep",
     "flush completion",
     "snapshot installation",
     "reload",
@@ -244,9 +242,9 @@ class CrashPoints:
         before = f"before {name}"
         after = f"after {name}"
 
-        def instrumented(*args: Any) -> Any:
+        def instrumented(*args: Any, **kwargs: Any) -> Any:
             self.within(sim, before)
-            result = function(*args)
+            result = function(*args, **kwargs)
             self.within(sim, after)
             return result
 
@@ -269,7 +267,9 @@ class CrashPoints:
         """Add crash points to the store's transactions."""
         store: Any = sim.store
         store.commit = self.around(sim, "store commit", store.commit)
-        store.replace = self.around(sim, "store replacement", store.replace)
+        store.stage = self.around(sim, "store staging", store.stage)
+        store.switch = self.around(sim, "store switch", store.switch)
+        store.sweep = self.around(sim, "store sweep", store.sweep)
 
     def watch_log(self, sim: SimNode, node: Node) -> None:
         """Add crash points to the WAL's writes and truncations."""

@@ -15,7 +15,7 @@ from kvnode.errors import CorruptRow
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.store import StoreUsage
 from kvnode.storage.store_copy import Pace
-from kvnode.types import Extent, Shard, Span
+from kvnode.types import LOCAL_PREFIX, Extent, Shard, Span
 
 
 class _CorruptValue(bytes):
@@ -53,6 +53,8 @@ class MemoryStore:
         self.corrupt_shards: dict[Shard, str] = {}
         self._rng = rng or random.Random(0)
         self._shards: dict[Shard, _Rows] = {}
+        """The active rows of each shard, and its inactive rows under the complement of its number."""
+        self._inactive_bytes: dict[Shard, int] = {}
         self._size_bytes = 0
         self._fails_next_commit = False
         self._failed: str | None = None
@@ -114,17 +116,48 @@ class MemoryStore:
             changed[shard] = _Rows(values)
         self._install(changed, written_bytes)
 
-    def replace(self, shard: Shard, keep: bytes, rows: Iterable[tuple[bytes, bytes]]) -> None:
-        old = self._shards.get(shard)
-        values = (
-            {key: value for key, value in old.values.items() if keep and key.startswith(keep)} if old else {}
-        )
-        values.update(rows)
-        self._install({shard: _Rows(values)})
+    def stage(self, shard: Shard, rows: Iterable[tuple[bytes, bytes]]) -> None:
+        staged = dict(rows)
+        self._install_side(shard, {~shard: _Rows(self._values(~shard) | staged)}, _size_of(staged))
+
+    def switch(self, shard: Shard, keeps_local: bool) -> None:
+        old = {key: value for key, value in self._values(shard).items() if not key.startswith(LOCAL_PREFIX)}
+        kept = {
+            key: value
+            for key, value in self._values(shard).items()
+            if keeps_local
+            and key not in old
+            and not (type(value) is _CorruptValue and shard in self.corrupt_shards)
+        }
+        self._install_side(shard, {shard: _Rows(kept | self._values(~shard)), ~shard: _Rows(old)})
         self.corrupt_shards.pop(shard, None)
 
+    def sweep(self, shard: Shard, size_bytes: int, pace: Pace) -> bool:
+        left = dict(self._values(~shard))
+        if left:
+            for key in sorted(left):
+                size_bytes -= len(key) + len(left.pop(key))
+                if size_bytes <= 0:
+                    break
+            self._install_side(shard, {~shard: _Rows(left)})
+        if not left:
+            self._inactive_bytes.pop(shard, None)
+        return not left
+
+    @property
+    def shards_with_inactive_rows(self) -> list[Shard]:
+        return sorted(~side for side, rows in self._shards.items() if side < 0 and rows.values)
+
+    def _values(self, side: int) -> dict[bytes, bytes]:
+        return self._shards[side].values if side in self._shards else {}
+
+    def _install_side(self, shard: Shard, changed: dict[Shard, _Rows], written_bytes: int = 0) -> None:
+        before = self._size_bytes
+        self._install(changed, written_bytes)
+        self._inactive_bytes[shard] = max(0, self._inactive_bytes.get(shard, 0) + self._size_bytes - before)
+
     def scrub(self, after: bytes, size_bytes: int) -> tuple[bytes, int]:
-        for shard in self._shards:
+        for shard in (side for side in self._shards if side >= 0):
             with suppress(CorruptRow):
                 list(self.scan(shard, b"", None))
         return b"", self._size_bytes
@@ -150,7 +183,8 @@ class MemoryStore:
         return self._size_bytes
 
     def usage(self) -> StoreUsage:
-        return StoreUsage(self._size_bytes, self._size_bytes)
+        inactive_bytes = min(self._size_bytes, sum(self._inactive_bytes.values()))
+        return StoreUsage(self._size_bytes, self._size_bytes, inactive_bytes=inactive_bytes)
 
     @property
     def may_be_sparse(self) -> bool:
@@ -179,7 +213,9 @@ class MemoryStore:
         """Simulate a restart. A transaction that failed may turn out to have been committed."""
         if self._unknown is not None and self._rng.random() < 0.5:
             self._shards.update(self._unknown)
+            self._size_bytes = sum(_size_of(rows.values) for rows in self._shards.values())
         self._unknown = self._failed = None
+        self._inactive_bytes = {}
         self._fails_next_commit = False
 
     def _install(self, changed: dict[Shard, _Rows], written_bytes: int = 0) -> None:
@@ -190,11 +226,7 @@ class MemoryStore:
         """
         if self._failed is not None:
             raise DiskFailed(self._failed)
-        size_bytes = sum(
-            len(key) + len(value)
-            for rows in {**self._shards, **changed}.values()
-            for key, value in rows.values.items()
-        )
+        size_bytes = sum(_size_of(rows.values) for rows in {**self._shards, **changed}.values())
         peak_bytes = max(size_bytes, self._size_bytes + written_bytes)
         if peak_bytes > self.size_bytes_max:
             self.refused_commits += 1
@@ -212,6 +244,10 @@ class MemoryStore:
         self._shards.update(changed)
         self._size_bytes = size_bytes
         self.commits += 1
+
+
+def _size_of(values: Mapping[bytes, bytes]) -> int:
+    return sum(map(len, values)) + sum(map(len, values.values()))
 
 
 def _scan(

@@ -31,6 +31,7 @@ from kvnode.storage.memtable import Table
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, Record
 from kvnode.types import Index, NodeName, Origin, Seconds, Term
 from tests.support.memory_store import MemoryStore
+from tests.support.snapshot_rows import replace_rows
 
 SHARD = 0
 WALL_MS = 1_000_000
@@ -494,7 +495,7 @@ class PureCluster:
         self, node: PureNode, index: Index, term: Term, rows: list[tuple[bytes, bytes]], request: PeerRequest
     ) -> None:
         node.replica.installing = True
-        node.disk.store.replace(SHARD, LOCAL, rows)
+        replace_rows(node.disk.store, SHARD, rows)
 
         def finish() -> None:
             node.table.reset()

@@ -150,7 +150,7 @@ def test_directory_below_a_file_is_rejected(tmp_path: Path) -> None:
         ("ballast", Path.mkdir, "is not a regular file"),
         ("log-0000000000000001", _dangling, "is not a regular file"),
         ("log-spare", os.mkfifo, "is not a regular file"),
-        ("snapshot-3", _socket, "is not a regular file"),
+        ("log-0000000000000002", _socket, "is not a regular file"),
     ],
 )
 def test_entry_of_wrong_file_type_is_rejected_by_name(

@@ -189,8 +189,8 @@ MUTANTS = (
         (
             Change(
                 SNAPSHOTS,
-                "self.store.replace(shard, LOCAL, rows)",
-                'self.store.replace(shard, b"", rows)',
+                "self.store.switch, shard, keeps_local=True)",
+                "self.store.switch, shard, keeps_local=False)",
             ),
         ),
     ),

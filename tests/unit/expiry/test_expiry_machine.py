@@ -14,12 +14,12 @@ from kvnode.backup.shard_snapshot import ShardSnapshot
 from kvnode.errors import InvalidRequest, LeaseEnded
 from kvnode.shard.expiry import LOOKAHEAD_MS
 from kvnode.shard.row_layout import Position
-from kvnode.shard.row_validation import checked
 from kvnode.shard.sequences import sequential_key
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.memtable import Table
 from kvnode.types import Entry
 from tests.support.memory_store import MemoryStore
+from tests.support.snapshot_rows import checked
 
 TXN = {"start": 1, "id": bytes(16)}
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterable
+from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
 
@@ -60,6 +61,7 @@ def sender_to(peer: Peer) -> Snapshots:
         nothing,
         nothing,
         nothing,
+        nothing,
         transport,
         pacer,
         lambda to: to == "dead",
@@ -82,7 +84,7 @@ async def test_snapshot_of_a_removed_replica_is_not_sent() -> None:
 @in_virtual_time
 async def test_slow_snapshot_succeeds_while_chunks_make_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     """A large shard can take hours, so the stall timeout applies to each chunk."""
-    monkeypatch.setattr(snapshots, "STALLED_AFTER", 1.0)
+    monkeypatch.setattr(snapshots, "INSTALL_TIMEOUT", 1.0)
     response = await deliver(Peer(3, 0.4))
     assert response.success
 
@@ -90,12 +92,23 @@ async def test_slow_snapshot_succeeds_while_chunks_make_progress(monkeypatch: py
 @in_virtual_time
 async def test_stalled_snapshot_is_aborted(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the shard would stay under-replicated and other snapshots would stay queued."""
-    monkeypatch.setattr(snapshots, "STALLED_AFTER", 0.05)
+    monkeypatch.setattr(snapshots, "INSTALL_TIMEOUT", 0.05)
     peer = Peer(2, 0.0)
     with pytest.raises(PeerUnreachable, match="transfer to n2 made no progress"):
         await deliver(peer)
     await asyncio.sleep(0)
     assert peer.ended
+
+
+@pytest.mark.parametrize("queued_peer", ["n2", "n3"])
+@in_virtual_time
+async def test_receiver_may_wait_for_a_long_flush_unless_another_peer_is_queued(queued_peer: str) -> None:
+    """One transaction of a flush can take a minute on a slow disk, and a restart would lose all progress."""
+    sender = sender_to(Peer(3, 1.5 * snapshots.STALLED_AFTER))
+    for key in [("n2", 0), ("n2", 1), (queued_peer, 2)]:
+        sender._transfers[key] = asyncio.Event()
+    with nullcontext() if queued_peer == "n2" else pytest.raises(PeerUnreachable, match="no progress"):
+        await sender._deliver("n2", iter(CHUNKS))
 
 
 @in_virtual_time

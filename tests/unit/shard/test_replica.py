@@ -8,10 +8,10 @@ from kvapi.v1 import replication_pb2
 from kvnode.codec.messages import ShardHeartbeat
 from kvnode.errors import NoLeader, OutcomeUnknown
 from kvnode.shard.client_sessions import WriteResult
-from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.replica import QUORUM_AGE_UNKNOWN, UNKNOWN_AFTER
 from kvnode.types import Origin
 from tests.support.pure_cluster import PureCluster
+from tests.support.snapshot_rows import replace_rows
 
 Command = replication_pb2.Command
 PutCommand = replication_pb2.PutCommand
@@ -150,7 +150,7 @@ def test_proposal_covered_by_snapshot_has_unknown_outcome() -> None:
     snapshot.flush("1")
     disk = snapshot.nodes["1"].disk
     with disk.store.snapshot(0) as rows:
-        cluster.nodes["1"].disk.store.replace(0, LOCAL, list(rows))
+        replace_rows(cluster.nodes["1"].disk.store, 0, list(rows))
     cluster.nodes["1"].table.reset()
     replica.on_snapshot_installed(2, 1)
     cluster.drain(cluster.nodes["1"])
@@ -240,7 +240,7 @@ def test_snapshot_install_wakes_session_waiters() -> None:
     other.settle()
     other.flush("1")
     with other.nodes["1"].disk.store.snapshot(0) as rows:
-        node.disk.store.replace(0, LOCAL, list(rows))
+        replace_rows(node.disk.store, 0, list(rows))
     node.table.reset()
     node.replica.on_snapshot_installed(2, 1)
     cluster.drain(node)

@@ -7,10 +7,10 @@ import pytest
 from kvapi.v1 import replication_pb2
 from kvnode import limits
 from kvnode.shard.apply_result import Decision
-from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.transaction_table import Vote
 from kvnode.types import Origin
 from tests.support.pure_cluster import PureCluster
+from tests.support.snapshot_rows import replace_rows
 from tests.support.state_machine import Command, get, part, txn, txn_to_proto
 
 ONE = txn(1)
@@ -81,7 +81,7 @@ def test_lock_waiters_wake_when_snapshot_contains_resolution(cluster: PureCluste
     cluster.settle()
     cluster.flush("1")
     with cluster.nodes["1"].disk.store.snapshot(0) as rows:
-        follower.disk.store.replace(0, LOCAL, list(rows))
+        replace_rows(follower.disk.store, 0, list(rows))
     follower.table.reset()
     follower.replica.on_snapshot_installed(cluster.nodes["1"].replica.applied, 1)
     cluster.drain(follower)

@@ -6,11 +6,11 @@ import pytest
 
 from kvnode.errors import Corrupt
 from kvnode.shard.row_layout import META, Position
-from kvnode.shard.row_validation import checked
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.version import decode_version, encode_version
 from kvnode.storage.memtable import Table
 from tests.support.memory_store import MemoryStore
+from tests.support.snapshot_rows import checked
 
 
 @pytest.mark.parametrize(

@@ -80,3 +80,10 @@ def test_excessive_file_growth_clears_when_free_pages_may_be_reused(relief: Stor
     assert not growth.is_excessive(StoreUsage(890, 500, 0, True), 800, 200)
     assert growth.is_excessive(StoreUsage(1000, 500, 0, True), 800, 200)
     assert not growth.is_excessive(relief, 800, 200)
+
+
+def test_file_that_a_snapshot_has_grown_does_not_keep_the_node_full() -> None:
+    """The second copy of the shard is too small for its deletion to count as a shrinking store."""
+    growth = FileGrowth(StoreUsage(890, 890))
+    measurements = [StoreUsage(945, 890), StoreUsage(955, 900, inactive_bytes=10), StoreUsage(955, 890)]
+    assert [growth.is_excessive(usage, 900, 100) for usage in measurements] == [False] * 3

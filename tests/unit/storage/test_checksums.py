@@ -11,6 +11,7 @@ import pytest
 from kvnode.errors import CorruptRow
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import LmdbStore
+from tests.support.snapshot_rows import replace_rows
 
 ROWS = [(b"d%03d" % number, b"value %d" % number) for number in range(300)]
 
@@ -99,7 +100,7 @@ def test_corrupt_key_causes_no_wrong_result_and_is_repaired_by_snapshot(director
                     assert store.get(shard, key) == value
                 with suppress(CorruptRow):
                     assert next(store.scan(shard, key, None)) == (key, value)
-            store.replace(1, b"l", ROWS[:100])
+            replace_rows(store, 1, ROWS[:100])
             for shard, rows in enumerate((ROWS, ROWS[:100], ROWS)):
                 assert (
                     list(store.scan(shard, b"", None))

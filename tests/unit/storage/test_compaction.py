@@ -15,6 +15,7 @@ import pytest
 from kvnode.storage.disk import DiskFailed
 from kvnode.storage.store import LmdbStore
 from kvnode.storage.store_copy import CopyFailed
+from tests.support.snapshot_rows import replace_rows
 from tests.unit.storage.conftest import failing_with
 
 MAP_SIZE_BYTES = 64 << 20
@@ -102,7 +103,7 @@ def test_replacing_a_shard_abandons_the_compaction(store: LmdbStore) -> None:
     """The copy must not bring back the rows from before a snapshot."""
     store.begin_compaction()
     store.compact(STEP_SIZE_BYTES, iter)
-    store.replace(0, b"", [(b"new", b"1")])
+    replace_rows(store, 0, [(b"new", b"1")])
     with pytest.raises(CopyFailed, match="replaced"):
         store.compact(STEP_SIZE_BYTES, iter)
     assert rows(store) == {b"new": b"1"}

@@ -113,7 +113,7 @@ def test_unknown_format_is_rejected_without_changes(machine: Machine, content: b
     """The error says what was found and what to do, and does not call the directory corrupt."""
     write_log(machine.disk)
     put(machine.disk, FORMAT_NAME, content)
-    put(machine.disk, "snapshot-3", b"left over")
+    put(machine.disk, "FORMAT.new", b"left over")
     before = machine.content()
     with pytest.raises(UnknownFormat) as refused:
         ensure_format(machine.restart(), WHERE)

@@ -18,7 +18,9 @@ from kvnode.errors import CorruptRow
 from kvnode.storage import checksums
 from kvnode.storage.long_keys import path_of
 from kvnode.storage.memtable import Table
+from kvnode.storage.sides import RECORD_KEYS
 from kvnode.storage.store import LmdbStore
+from tests.support.snapshot_rows import replace_rows
 
 ROOT = b"\0\1"
 KEY_SIZE_BYTES_MAX = 9 + limits.KEY_SIZE_BYTES_MAX  # The index rows put nine bytes before a key.
@@ -99,8 +101,9 @@ def test_store_agrees_with_a_sorted_dict(data: st.DataObject, pool: list[bytes])
                 store.commit({1: changes})
                 model = {key: value for key, value in (model | dict(changes)).items() if value is not None}
             elif step == "replace":
-                rows = data.draw(st.dictionaries(known, values))
-                store.replace(1, b"l", sorted(rows.items()))
+                drawn = data.draw(st.dictionaries(known, values))
+                rows = {key: value for key, value in drawn.items() if not key.startswith(b"l")}
+                replace_rows(store, 1, sorted(rows.items()))
                 model = {key: value for key, value in model.items() if key.startswith(b"l")} | rows
                 store.begin_compaction()
             else:
@@ -114,7 +117,8 @@ def test_store_agrees_with_a_sorted_dict(data: st.DataObject, pool: list[bytes])
         assert not scrubbed(store)
         assert list(store.scan(0, b"", None)) == list(store.scan(2, b"", None)) == neighbour
         store.commit({shard: [(key, None) for key in pool] for shard in range(3)})
-        assert store.usage().used_bytes == 0
+        with store._env.begin() as txn:
+            assert {*txn.cursor().iternext(values=False)} <= {*RECORD_KEYS}
 
 
 def test_keys_around_every_boundary_are_ordered_and_leave_nothing_behind(store: LmdbStore) -> None:
@@ -206,7 +210,7 @@ def test_corrupt_key_on_the_path_causes_no_wrong_result_and_is_repaired_by_snaps
                 assert store.get(1, key) == value
             with suppress(CorruptRow):
                 assert next(store.scan(1, key, None)) == (key, value)
-        store.replace(1, b"l", ROWS[:10])
+        replace_rows(store, 1, ROWS[:10])
         check(store, dict(ROWS[:10]), [key for key, _ in ROWS])
         assert list(store.scan(0, b"", None)) == list(store.scan(2, b"", None)) == ROWS
         assert not scrubbed(store)

@@ -15,6 +15,7 @@ from kvnode.invariant import InvariantViolated
 from kvnode.storage.memtable import ROW_OVERHEAD_BYTES, Table
 from kvnode.storage.store import LmdbStore
 from tests.support.memory_store import MemoryStore
+from tests.support.snapshot_rows import replace_rows
 
 
 def table_over(**rows: bytes) -> tuple[Table, MemoryStore]:
@@ -105,7 +106,7 @@ def test_table_reset_shows_the_store_alone_and_ends_a_flush() -> None:
     table.put(b"a", b"2")
     table.freeze()
     table.put(b"b", b"3")
-    store.replace(1, b"", [(b"z", b"9")])
+    replace_rows(store, 1, [(b"z", b"9")])
     table.reset()
     table.thaw(flushed=False)
     assert list(table.scan(b"", None)) == [(b"z", b"9")]
@@ -182,7 +183,7 @@ def test_table_count_forgets_its_lookups_when_a_snapshot_replaces_the_rows() -> 
     table, store = table_over()
     table.put(b"a", b"1")
     assert table.count(b"", None, 100) == (1, None)
-    store.replace(1, b"", [(b"a", b"2")])
+    replace_rows(store, 1, [(b"a", b"2")])
     table.reset()
     table.put(b"a", b"3")
     assert table.count(b"", None, 100) == (1, None)

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.skipif(not (portable.PROC / "self/maps").exists(), reas
 
 def key(number: int) -> bytes:
     """Return keys in order. Those from 3,000 on are too long for LMDB."""
-    return (b"k" * 400 if number < 3_000 else b"l" * 700) + b"%05d" % number
+    return (b"k" * 400 if number < 3_000 else b"m" * 700) + b"%05d" % number
 
 
 @pytest.fixture(scope="module")

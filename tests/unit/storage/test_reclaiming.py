@@ -1,4 +1,4 @@
-"""Tests that the store repacks sparse pages and replaces a shard in little extra space (invariant 31)."""
+"""Tests that the store repacks sparse pages and reuses the pages of a replaced shard (invariant 31)."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import pytest
 
 from kvnode.storage.disk import OutOfSpace
 from kvnode.storage.store import LmdbStore
+from tests.support.snapshot_rows import sweep_all
 from tests.support.sparse_store import MIB, make_sparse
 from tests.unit.storage.test_compaction import compact
 
@@ -84,13 +85,16 @@ def test_repack_stops_at_a_corrupt_key(store: LmdbStore, tmp_path: Path) -> None
         assert damaged.usage() == before
 
 
-def test_replace_does_not_copy_unchanged_large_rows(store: LmdbStore) -> None:
-    """Changed, missing and kept rows end up as they should, and the file hardly grows."""
-    old = {b"%03d" % number: bytes([number]) * 50_000 for number in range(60)}
-    store.commit({0: [*old.items(), (b"local", bytes(9000))], 1: [(b"000", bytes(9000))]})
-    new = dict(list(old.items())[20:]) | {b"030": bytes(50_000), b"031": b"small", b"new": bytes(9000)}
-    before = store.size_bytes
-    store.replace(0, b"l", new.items())
-    assert dict(store.scan(0, b"", None)) == new | {b"local": bytes(9000)}
-    assert store.get(1, b"000") == bytes(9000)
-    assert store.size_bytes < before + 200_000
+@pytest.mark.parametrize("value_size_bytes", [100, 50_000])
+def test_snapshots_need_room_for_one_more_copy_of_the_shard(store: LmdbStore, value_size_bytes: int) -> None:
+    """Each snapshot fills its pages, and reuses those that the sweep after the previous one has freed."""
+    rows = [(b"%06d" % number, bytes(value_size_bytes)) for number in range(MIB // value_size_bytes)]
+    store.commit({0: rows})
+    copy_bytes = store.usage().used_bytes
+    for _ in range(3):
+        for step in range(10):
+            store.stage(0, rows[step * len(rows) // 10 : (step + 1) * len(rows) // 10])
+        store.switch(0, keeps_local=True)
+        sweep_all(store, 0, STEP_SIZE_BYTES)
+    assert store.usage().used_bytes < 1.1 * copy_bytes
+    assert store.size_bytes < 2.4 * copy_bytes

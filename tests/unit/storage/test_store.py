@@ -20,6 +20,7 @@ from kvnode.storage import store as store_module
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.store import LmdbStore, Store, successor
 from tests.support.memory_store import MemoryStore
+from tests.support.snapshot_rows import replace_rows
 
 KEY_SIZE_BYTES_MAX = 8192
 MIB = 1024 * 1024
@@ -111,7 +112,7 @@ def test_store_commit_that_raises_halfway_changes_nothing(store: Store) -> None:
     with pytest.raises(ValueError, match="no more"):
         store.commit({0: [(b"a", b"")], 1: rows()})
     with pytest.raises(ValueError, match="no more"):
-        store.replace(0, b"", rows())
+        replace_rows(store, 0, rows())
     assert list(store.scan(0, b"", None)) == list(store.scan(1, b"", None)) == []
     store.commit({0: [(b"a", b"")]})
     assert store.get(0, b"a") == b""
@@ -142,7 +143,7 @@ def test_store_snapshot_is_unaffected_by_later_commits(store: Store) -> None:
     store.commit({1: [(b"a", b"1"), (b"b", b"1")], 2: [(b"c", b"")]})
     with store.snapshot(1) as rows:
         store.commit({1: [(b"a", None), (b"z", b"2")]})
-        store.replace(1, b"", [(b"q", b"")])
+        replace_rows(store, 1, [(b"q", b"")])
         assert list(rows) == [(b"a", b"1"), (b"b", b"1")]
     with store.snapshot(1) as rows:
         assert list(rows) == [(b"q", b"")]
@@ -150,14 +151,14 @@ def test_store_snapshot_is_unaffected_by_later_commits(store: Store) -> None:
         assert list(rows) == []
 
 
-@pytest.mark.parametrize("keep", [b"", b"m", b"\xff"])
-def test_store_replace_deletes_all_but_the_kept_prefix(store: Store, keep: bytes) -> None:
-    """Other shards are unaffected, and new rows overwrite kept ones."""
-    keys = [b"a", b"m", b"ma", b"mz", b"n", b"\xff", b"\xffx"]
+@pytest.mark.parametrize("keeps_local", [False, True])
+def test_store_replacement_deletes_all_but_the_local_rows(store: Store, keeps_local: bool) -> None:
+    """Other shards are unaffected."""
+    keys = [b"a", b"k\xff", b"l", b"la", b"l\xff", b"m", b"\xff", b"\xff\xff"]
     store.commit({1: [(key, b"old") for key in keys], 0: [(b"a", b"0")], 2: [(b"a", b"2")]})
-    store.replace(1, keep, [(b"a", b"new"), (b"mb", b"new"), (b"ma", b"new")])
-    expected = {key: b"old" for key in keys if keep and key.startswith(keep)}
-    expected.update({b"a": b"new", b"mb": b"new", b"ma": b"new"})
+    new = {b"a": b"new", b"ma": b"new", b"\xff\xfe": b"new"}
+    replace_rows(store, 1, new.items(), keeps_local=keeps_local)
+    expected = {key: b"old" for key in keys if keeps_local and key.startswith(b"l")} | new
     assert dict(store.scan(1, b"", None)) == expected
     assert (store.get(0, b"a"), store.get(2, b"a")) == (b"0", b"2")
 
@@ -185,7 +186,7 @@ def test_store_lmdb_and_memory_agree(
     with closing(LmdbStore(tmp_path / "store", 16 * MIB)) as real:
         fake = MemoryStore()
         for shard in range(3):
-            real.replace(shard, b"", [])
+            replace_rows(real, shard, [], keeps_local=False)
         for rows in commits:
             real.commit(rows)
             fake.commit(rows)
@@ -233,7 +234,7 @@ def test_store_without_space_is_unchanged_and_stays_usable(tmp_path: Path) -> No
         with pytest.raises(OutOfSpace, match="nothing was changed"):
             store.commit({1: [(b"a", b"2"), *((b"%d" % i, bytes(1000)) for i in range(2000))]})
         with pytest.raises(OutOfSpace):
-            store.replace(1, b"", ((b"%d" % i, bytes(1000)) for i in range(2000)))
+            replace_rows(store, 1, ((b"%d" % i, bytes(1000)) for i in range(2000)))
         assert list(store.scan(1, b"", None)) == [(b"a", b"1")]
         store.commit({1: [(b"a", b"3")]})
         assert store.get(1, b"a") == b"3"

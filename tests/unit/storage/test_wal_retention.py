@@ -117,22 +117,20 @@ def test_allocation_takes_the_space_of_retained_segments_under_a_quota(tmp_path:
     disk = RealDisk(tmp_path)
     log = filled(disk)
     disk.quota_bytes = disk.used_bytes()
-    disk.preallocate("snapshot-0", SEGMENT_SIZE_BYTES)
+    disk.preallocate("log-spare-2", SEGMENT_SIZE_BYTES)
     with pytest.raises(FileNotFoundError):
         served(disk, log, 2)
     disk.close_all()
 
 
 @pytest.mark.parametrize(
-    ("free_mib", "quota_mib", "staged_mib", "used_mib", "expected_mib"),
-    [(10_000, 0, 0, 100, 116), (106, 0, 0, 100, 25), (10_000, 206, 0, 100, 25), (106, 0, 50, 100, 0)],
-    ids=["store size", "file system", "quota", "incoming snapshot"],
+    ("free_mib", "quota_mib", "used_mib", "expected_mib"),
+    [(10_000, 0, 100, 116), (106, 0, 100, 25), (10_000, 206, 100, 25)],
+    ids=["store size", "file system", "quota"],
 )
-def test_retention_is_limited(
-    free_mib: int, quota_mib: int, staged_mib: int, used_mib: int, expected_mib: int
-) -> None:
+def test_retention_is_limited(free_mib: int, quota_mib: int, used_mib: int, expected_mib: int) -> None:
     storage = Storage(segment_size_bytes=MIB, memtable_size_bytes=MIB, store_size_bytes_max=40 * MIB)
-    sizes = {"store": used_mib * MIB, "snapshot-1": staged_mib * MIB}
+    sizes = {"store": used_mib * MIB}
     for retained_bytes in (0, 20 * MIB):
         usage = DiskUsage(
             free_mib * MIB - retained_bytes, quota_mib * MIB, {**sizes, retained_name(1): retained_bytes}

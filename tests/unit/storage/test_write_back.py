@@ -6,7 +6,7 @@ import errno
 import os
 import random
 import resource
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -90,6 +90,25 @@ def test_power_failure_leaves_the_old_or_the_new_rows(
             found = rows_in(image, tmp_path / "crashed", is_read_only=is_read_only)
             assert found in (version(number - 1), version(number))
         assert rows_in(disk.durable, tmp_path / "crashed", is_read_only=is_read_only) == version(number)
+
+
+def test_power_failure_in_any_step_of_a_snapshot_leaves_the_old_or_the_new_rows(
+    store: LmdbStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = VolatileDisk(tmp_path / "store", monkeypatch)
+    new = list(version(1).items())
+    steps: list[tuple[Callable[[], object], list[Rows]]] = [
+        (lambda: store.stage(0, new[:100]), [version(0)]),
+        (lambda: store.stage(0, new[100:]), [version(0)]),
+        (lambda: store.switch(0, keeps_local=True), [version(0), version(1)]),
+        (lambda: store.sweep(0, MIB, iter), [version(1)]),
+    ]
+    for step, allowed in steps:
+        disk.images.clear()
+        step()
+        assert disk.images
+        assert all(rows_in(image, tmp_path / "crashed") in allowed for image in disk.images)
+        assert rows_in(disk.durable, tmp_path / "crashed") == allowed[-1]
 
 
 def test_commit_that_does_not_fit_is_safe_from_power_failures_too(

@@ -147,14 +147,14 @@ async def test_stop_during_row_deletion_leaves_no_applied_position_without_rows(
     node = cluster.node("n3")
     await kv.put("k", "v")
     await cluster.until(lambda: node.replicas[0].machine.version(b"k"))
-    replace = node.env.store.replace
+    switch = node.env.store.switch
     stopping = []
 
-    def replace_and_stop(*arguments: Any) -> None:
-        replace(*arguments)
+    def switch_and_stop(shard: int, keeps_local: bool) -> None:
+        switch(shard, keeps_local)
         stopping.extend(task.cancel() for task in asyncio.all_tasks() if task.get_name() == "remove shard 0")
 
-    with patch.object(node.env.store, "replace", replace_and_stop):
+    with patch.object(node.env.store, "switch", switch_and_stop):
         node.membership.replica_manager.remove_replica(0)
         await cluster.until(lambda: stopping)
     await node.storage.flusher.flush()

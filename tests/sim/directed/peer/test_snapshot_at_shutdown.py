@@ -20,7 +20,7 @@ async def test_stopping_node_installs_no_snapshot(cluster: SimulatedCluster, kv:
     worker: Any = node.env.store_worker
     worker.hang()
     cluster.network.heal()
-    await cluster.until(lambda: node.peers.snapshots._last_chunk_at)
+    await cluster.until(lambda: node.peers.snapshots._incoming)
     await node.peers.snapshots.stop()
     worker.recover()
     await asyncio.sleep(5)

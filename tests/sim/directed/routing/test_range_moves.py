@@ -9,11 +9,11 @@ import pytest
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient
 from kvnode.errors import NoLeader
-from kvnode.membership.replica_manager import KEEP_NO_ROWS
 from kvnode.routing import range_page
 from kvnode.runtime.request_context import RequestContext
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.support.node_services import dispatch
+from tests.support.snapshot_rows import replace_rows
 
 KEYS = 200
 
@@ -36,6 +36,6 @@ async def test_count_fails_when_a_shard_moves_away(
         await asyncio.sleep(0)
     node.membership.replica_manager.remove_replica(shard)
     # Virtual time does not advance during the count, so the store's thread would not run.
-    node.env.store.replace(shard, KEEP_NO_ROWS, ())
+    replace_rows(node.env.store, shard, (), keeps_local=False)
     with pytest.raises(NoLeader, match=f"shard {shard} has moved away"):
         pytest.fail(f"counted {(await counting).count} of {KEYS} keys")

@@ -180,7 +180,7 @@ async def test_snapshot_overtaken_by_log_compaction_is_followed_by_an_unpaced_on
     ):
         cluster.network.heal()
         await cluster.until(lambda: receiver.installed == 2)
-    assert (sent[0], sent[-1]) == tuple(installed) == (False, True)
+    assert (sent[0], sent[-1]) == (installed[0], installed[-1]) == (False, True)
 
 
 @pytest.mark.slow

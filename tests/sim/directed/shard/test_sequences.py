@@ -9,10 +9,11 @@ import pytest
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvclient import AsyncClient, Put, Range
-from kvnode.shard import row_validation, sequences
+from kvnode.shard import sequences
 from kvnode.shard.row_layout import Position
 from kvnode.shard.sequences import sequential_key
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.support.snapshot_rows import checked
 from tests.support.state_machine import Command, Machine, Operation, part, request, txn
 
 PREFIX = b"{mail}/job/"
@@ -56,7 +57,7 @@ def test_numbers_stay_above_deleted_imported_ones() -> None:
     machine.delete(sequential_key(PREFIX, 500))
     machine.delete(first)
     machine.collect(machine.applied)
-    assert list(row_validation.checked(machine.rows(), Position(machine.applied, 1)))
+    assert list(checked(machine.rows(), Position(machine.applied, 1)))
     machine = machine.reloaded()
     assert put_sequentially(machine) < first == sequential_key(PREFIX, 501)
     machine.put(sequential_key(PREFIX, 900))

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from google_crc32c import value as crc32c
@@ -14,10 +15,12 @@ from kvapi.v1 import kv_pb2
 from kvapi.v1.replication_pb2 import InstallSnapshotRequest
 from kvclient import AsyncClient, AsyncOptimisticTransaction
 from kvclient.errors import NoSpace
+from kvnode import limits
 from kvnode.peer.snapshots import ABANDONED_AFTER
 from kvnode.runtime.wal_replay import ALIVE_RECORD
 from kvnode.storage.disk import OutOfSpace
 from kvnode.storage.records import NodeRecord
+from kvnode.storage.snapshot import encode_chunks
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.steps import remove
 from tests.support.values import bytes_of
@@ -227,7 +230,7 @@ async def test_one_small_node_falls_behind_and_catches_up_after_deletes(
 async def test_follower_without_room_for_a_snapshot_installs_one_after_deletes(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The follower rejects a snapshot that would use its reserve, and removes the partial file."""
+    """The follower rejects a snapshot that would use its reserve, and deletes what it has staged."""
     await limit(cluster, 3 * MIB, "n3")
     cluster.nodes["n3"].kill("the test")
     await limit(cluster, SMALL, "n1", "n2")
@@ -235,7 +238,7 @@ async def test_follower_without_room_for_a_snapshot_installs_one_after_deletes(
     cluster.nodes["n3"].start()
     await cluster.until(lambda: (node := cluster.nodes["n3"].node) and node.storage.space.report.is_stuck)
     follower = cluster.node("n3")
-    await cluster.until(lambda: not any(name.startswith("snapshot") for name in follower.env.disk.names()))
+    await cluster.until(lambda: not follower.env.store.shards_with_inactive_rows)
     await empty(cluster, kv, keys)
     await cluster.until(lambda: follower.replicas[0].machine.keys == 1)
 
@@ -249,7 +252,6 @@ async def test_snapshot_waiting_for_wal_space_does_not_block_flushes(
 
     That flush must keep the snapshot's rows.
     """
-    sim = cluster.nodes["n3"]
     await kv.put("key", "old")
     await asyncio.sleep(0.5)
     cluster.cut_off("n3")
@@ -265,9 +267,8 @@ async def test_snapshot_waiting_for_wal_space_does_not_block_flushes(
         await write_mark(shard, index, term)
 
     follower.storage.driver.write_snapshot_mark = write_mark_late  # type: ignore[assignment]
-    commits = sim.store.commits
     cluster.network.heal()
-    await cluster.until(lambda: follower.replicas[0].installing and sim.store.commits > commits)
+    await cluster.until(lambda: follower.storage.flusher.replaced)
     await asyncio.wait_for(follower.storage.flusher.flush(), 5)
     has_room.set()
     await cluster.until(lambda: follower.peers.snapshots.installed)
@@ -380,7 +381,7 @@ async def test_replica_is_removed_although_its_rows_cannot_be_deleted_immediatel
 async def test_node_short_of_space_stages_one_snapshot_at_a_time(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """A second snapshot waits for the first. When the first is abandoned, its file is removed."""
+    """A second snapshot waits for the first. When the first is abandoned, its rows are deleted."""
     await limit(cluster, SMALL)
     await fill(kv)
     await asyncio.sleep(3)
@@ -388,19 +389,23 @@ async def test_node_short_of_space_stages_one_snapshot_at_a_time(
     follower = cluster.node(min(set(cluster.nodes) - leaders))
     assert follower.storage.space.is_full
 
-    async def offer(shard: int) -> list[str]:
+    (data,) = encode_chunks([(b"t" * 20, b"")], 100)
+
+    async def offer(shard: int) -> list[int]:
         raft = follower.replicas[shard].raft
         part = InstallSnapshotRequest(
-            shard=shard, term=raft.term, last_index=10_000, data=b"x", crc32c=crc32c(b"x")
+            shard=shard, term=raft.term, last_index=10_000, data=data, crc32c=crc32c(data)
         )
         part.message.from_node = raft.leader or ""
-        await follower.peers.snapshots.on_chunk(part)
-        return [name for name in follower.env.disk.names() if name.startswith("snapshot")]
+        with patch.object(limits, "SNAPSHOT_STEP_SIZE_BYTES", 1):
+            await follower.peers.snapshots.on_chunk(part)
+        await follower.storage.sweeper.finish()
+        return follower.env.store.shards_with_inactive_rows
 
-    assert await offer(0) == ["snapshot-0"]
-    assert await offer(1) == ["snapshot-0"]
+    assert await offer(0) == [0]
+    assert await offer(1) == [0]
     await asyncio.sleep(ABANDONED_AFTER + 1)
-    assert await offer(1) == ["snapshot-1"]
+    assert await offer(1) == [1]
 
 
 @on_simulated_cluster()

@@ -11,7 +11,6 @@ from kvnode import limits
 from kvnode.errors import CorruptRow, KeyspaceError, PermissionDenied
 from kvnode.shard.keyspace.commands import locks_of, verify_rows
 from kvnode.shard.row_layout import DATA, Position
-from kvnode.shard.row_validation import checked
 from kvnode.shard.transaction_table import Locked
 from tests.support.keyspaces import (
     ALL,
@@ -23,6 +22,7 @@ from tests.support.keyspaces import (
     range_op,
     request_of,
 )
+from tests.support.snapshot_rows import checked
 from tests.support.state_machine import NOW, Command, Machine, eventual, get, part, put, ranged, txn
 
 MINUTE = 60_000 << 16

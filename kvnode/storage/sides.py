@@ -1,0 +1,206 @@
+"""Gives each shard two key prefixes in LMDB, so that its rows can be replaced in many small transactions.
+
+The *active side* of a shard holds its rows. The *inactive side* is empty, or holds a snapshot that is
+arriving or rows that await deletion. The root of one side is the shard number, and that of the other has
+`SIDE_FLAG` set. A record names the shards whose active side has the flag (docs/protocols/storage.md).
+A shard's local rows have a third root, because a full node has no room to copy them from side to side.
+
+Invariants:
+- The record is stored twice, so that a corrupt row never makes the store read, or delete, the wrong side.
+- A corrupt key stays between the same two rows until its side is inactive. Only there does it reveal that a
+  row is missing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from itertools import islice, pairwise
+from typing import Any
+
+from kvnode.errors import RESTORE_ADVICE, Corrupt
+from kvnode.storage import checksums
+from kvnode.storage.long_keys import CHILD_FLAG, LINK_SIZE_BYTES, SIDE_FLAG, children_prefix, end_of
+from kvnode.storage.store_copy import Pace, Row
+from kvnode.storage.store_reader import seek
+from kvnode.types import Shard
+
+RECORD_KEYS = (b"\xff\xfesides 1", b"\xff\xfesides 2")
+"""The keys of the record's copies, outside all shards. The value is a version (u64) and shards (u16 each)."""
+_ROW_SIZE_BYTES_MIN = 20
+"""The least space that a row takes in a page, with its checksums and LMDB's header."""
+
+
+def read_record(cursor: Any, directory: str) -> tuple[int, list[Shard]]:
+    """Return the record's version and its shards, which are 0 and none if no shard has switched sides.
+
+    The record is written before any row of a flagged side, so such a row proves that it must exist.
+    """
+    copies = []
+    corrupt_rows = 0
+    is_on_row = seek(cursor, RECORD_KEYS[0], False)
+    while is_on_row:
+        key, stored = cursor.item()
+        if key in RECORD_KEYS and checksums.is_intact(key, stored):
+            copies.append(stored[: -checksums.SIZE_BYTES])
+        elif key in RECORD_KEYS or not checksums.is_key_intact(key, stored):
+            corrupt_rows += 1
+        elif key > RECORD_KEYS[-1]:
+            break
+        is_on_row = cursor.next()
+    if not copies and (
+        corrupt_rows >= len(RECORD_KEYS) or any(root & SIDE_FLAG for root in roots_in_use(cursor))
+    ):
+        raise Corrupt(
+            f"the store in {directory} is corrupt: the rows that locate its shards are lost. "
+            "The other replicas continue without this node. Check the disk; " + RESTORE_ADVICE,
+            file=directory,
+        )
+    # A corrupt key can misdirect a write, which then leaves the old copy in place.
+    value = max(copies, default=b"")
+    return int.from_bytes(value[:8]), [int.from_bytes(value[at : at + 2]) for at in range(8, len(value), 2)]
+
+
+def write_record(cursor: Any, version: int, shards: Iterable[Shard]) -> None:
+    """Write both copies of the record."""
+    value = version.to_bytes(8) + b"".join(shard.to_bytes(2) for shard in shards)
+    for key in RECORD_KEYS:
+        cursor.put(key, checksums.append_checksums(key, value))
+
+
+def roots_in_use(cursor: Any) -> Iterator[int]:
+    """Yield the roots that have rows. A corrupt key may hide some of them."""
+    root = 0
+    while root < CHILD_FLAG and cursor.set_range(root.to_bytes(2)):
+        key, stored = cursor.item()
+        found = int.from_bytes(key[:2])
+        if root <= found < CHILD_FLAG and checksums.is_key_intact(key, stored):
+            root = found
+            yield root
+        root += 1
+
+
+def other_side(root: bytes) -> bytes:
+    """Return the root of the same shard's other side."""
+    return (int.from_bytes(root) ^ SIDE_FLAG).to_bytes(2)
+
+
+def prefixes_of(root: bytes) -> tuple[bytes, bytes]:
+    """Return the prefixes of a side's LMDB keys. The root is last, as `roots_in_use` needs for a sweep."""
+    return children_prefix(int.from_bytes(root)), root
+
+
+def bounds_of(root: bytes) -> list[bytes]:
+    """Return the positions at which a side adjoins other rows."""
+    return [bound for prefix in prefixes_of(root) for bound in (prefix, end_of(prefix))]
+
+
+@contextmanager
+def page_break_after(txn: Any, root: bytes, page_bytes: int) -> Iterator[None]:
+    """End a page after the rows of a side for as long as the context lasts, so that new rows fill pages.
+
+    LMDB splits a full page in the middle unless the new row is the last one in it. Ascending rows that are
+    followed by any other key would therefore leave all their pages half empty. Three fillers do not fit into
+    one page, and the break between them survives the deletion of the first two.
+    """
+    filler = bytes(page_bytes // 3)
+    keys = (root + b"\xff\xfe", root + b"\xff\xff", end_of(root))
+    added = [key for key in keys if txn.put(key, filler, overwrite=False)]
+    for key in added:
+        if key != keys[-1]:
+            txn.delete(key)
+    yield
+    if keys[-1] in added:
+        txn.delete(keys[-1])
+
+
+def delete_rows(cursor: Any, root: bytes, size_bytes: int, page_bytes: int, pace: Pace) -> bool:
+    """Delete about `size_bytes` of a side's rows, including corrupt ones. Return True if none are left."""
+    for prefix in prefixes_of(root):
+        # Corrupt rows go first. While its neighbors are deleted, a corrupt key could become a separator key
+        # in a branch page.
+        doomed: list[Row] = []
+        for key, stored in pace(_delete_corrupt_keys(cursor, root, prefix)):
+            doomed.append((key, b""))
+            size_bytes -= len(key) + len(stored)
+            if size_bytes <= 0:
+                break
+        if doomed:
+            for bound in (prefix, doomed[-1][0]):
+                reorder_corrupt_keys(cursor, bound, page_bytes, root)
+            seek(cursor, prefix, False)
+        for key, _ in pace(doomed):
+            while cursor.key() != key and cursor.next():
+                pass
+            cursor.delete()
+        if size_bytes <= 0:
+            return False
+    return True
+
+
+def delete_corrupt_rows(cursor: Any, root: bytes) -> None:
+    """Delete the rows of a root whose key or value is corrupt."""
+    for prefix in prefixes_of(root):
+        rows = _delete_corrupt_keys(cursor, root, prefix)
+        for key in [key for key, stored in rows if not checksums.is_intact(key, stored)]:
+            if cursor.set_key(key):
+                cursor.delete()
+
+
+def _delete_corrupt_keys(cursor: Any, root: bytes, prefix: bytes) -> Iterator[Row]:
+    """Yield the rows under `prefix` whose keys are intact, and delete the side's other rows on the way."""
+    is_on_row = seek(cursor, prefix, False)
+    while is_on_row:
+        key, stored = cursor.item()
+        if checksums.is_key_intact(key, stored):
+            if key[:2] > prefix:
+                return
+            if key[:2] == prefix:
+                yield key, stored
+        elif checksums.root_of(key, stored) == int.from_bytes(root):
+            is_on_row = cursor.delete() and bool(cursor.key())
+            continue
+        is_on_row = cursor.next()
+
+
+def reorder_corrupt_keys(cursor: Any, bound: bytes, page_bytes: int, dropped: bytes = b"") -> None:
+    """Keep corrupt keys within a page of `bound` from misdirecting the writes there.
+
+    A write could otherwise land on the wrong side of such a key, and stay out of order after the repair. The
+    row gets a key that is in order and still fails its checksum. A row of the side `dropped` is deleted.
+    """
+    rows_max = page_bytes // _ROW_SIZE_BYTES_MIN
+    if not seek(cursor, bound, False):
+        return
+    before = list(islice(cursor.iterprev(True, False), rows_max))
+    is_at_start = len(before) < rows_max
+    seek(cursor, bound, False)
+    keys = [*reversed(before[1:]), *islice(cursor.iternext(True, False), 2 * rows_max)]
+    # Values may be large, so only the keys that are out of order or at the edge of a prefix are verified.
+    suspects = {key for pair in pairwise([b"", *keys, b""]) if not _are_in_one_run(*pair) for key in pair}
+    seek(cursor, bound, False)
+    for _ in before[1:]:
+        cursor.prev()
+    moved: list[Row] = []
+    previous = b"" if is_at_start else None
+    for key in keys:
+        if previous is None or key not in suspects or checksums.is_key_intact(key, cursor.value()):
+            previous = key
+            cursor.next()
+            continue
+        stored = cursor.value()
+        cursor.delete()
+        if checksums.root_of(key, stored).to_bytes(2) != dropped:
+            first = checksums.prefix_of(key, stored).to_bytes(2) + b"\0"
+            is_first = previous < first and (first < cursor.key() or not cursor.key())
+            moved.append((first if is_first else _key_after(previous), stored))
+    cursor.putmulti(moved, overwrite=False)
+
+
+def _are_in_one_run(key: bytes, following: bytes) -> bool:
+    return key < following and key[:2] == following[:2]
+
+
+def _key_after(key: bytes) -> bytes:
+    """Return the smallest key that LMDB accepts and that is greater than `key`."""
+    return key + b"\0" if len(key) < LINK_SIZE_BYTES else end_of(key.rstrip(b"\xff"))

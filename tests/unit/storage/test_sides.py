@@ -1,0 +1,214 @@
+"""Tests that a shard's rows are replaced in steps, and that only the switch changes what reads see."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from itertools import product
+from pathlib import Path
+
+import lmdb
+import pytest
+
+from kvnode.errors import Corrupt, CorruptRow
+from kvnode.limits import SHARDS_MAX
+from kvnode.storage import sides
+from kvnode.storage.store import LmdbStore, Row, Store
+from tests.support.memory_store import MemoryStore
+from tests.support.snapshot_rows import replace_rows, sweep_all
+from tests.unit.storage.test_checksums import opened, scrubbed
+from tests.unit.storage.test_long_keys import flip
+
+LONG = b"n" * 1200
+OLD = [*((b"d%03d" % number, b"old %d" % number) for number in range(300)), (b"d" + LONG, b"old")]
+NEW = [*((b"d%03d" % number, b"new %d" % number) for number in range(100, 500)), (b"e" + LONG, b"new")]
+
+
+@pytest.fixture(params=["lmdb", "memory"])
+def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
+    """Provide each kind of store, with the old rows in shard 0."""
+    made: Store = LmdbStore(tmp_path, 1 << 24) if request.param == "lmdb" else MemoryStore()
+    with closing(made):
+        made.commit({0: OLD})
+        yield made
+
+
+def rows_of(store: Store, shard: int = 0) -> list[Row]:
+    """Return a shard's rows, after checking that all kinds of reads agree on them."""
+    rows = list(store.scan(shard, b"", None))
+    assert list(store.scan(shard, b"", None, reverse=True)) == rows[::-1]
+    assert [(key, store.get(shard, key)) for key, _ in rows] == rows
+    assert store.count(shard, b"", None, 10**6) == (len(rows), None)
+    return rows
+
+
+def test_staged_rows_are_invisible_until_the_switch(store: Store) -> None:
+    store.stage(0, NEW[:200])
+    store.stage(0, NEW[200:])
+    assert rows_of(store) == OLD
+    store.switch(0, keeps_local=True)
+    assert rows_of(store) == NEW
+
+
+def test_switch_keeps_the_local_rows_as_of_the_last_commit(store: Store) -> None:
+    store.commit({0: [(b"l1", b"sequenced meanwhile")]})
+    store.stage(0, NEW)
+    store.commit({0: [(b"l1", None), (b"l2", b"pending"), (b"l" + LONG, b"pending")]})
+    store.switch(0, keeps_local=True)
+    sweep_all(store, 0)
+    assert rows_of(store) == [*NEW, (b"l2", b"pending"), (b"l" + LONG, b"pending")]
+
+
+def test_switch_needs_no_room_for_a_copy_of_the_local_rows(store: Store) -> None:
+    """A node that is full of pending eventual writes could not catch up otherwise (invariant 31)."""
+    store.commit({0: [(b"l%d" % number, bytes(100_000)) for number in range(10)]})
+    before = store.size_bytes
+    store.switch(0, keeps_local=True)
+    assert store.size_bytes < before + 100_000
+
+
+def test_reads_merge_the_local_rows_into_the_others(store: Store) -> None:
+    keys = [b"k", b"l", b"l1", b"l2", b"m", b"z"]
+    replace_rows(store, 0, [])
+    store.commit({0: [(key, b"") for key in keys]})
+    for start, end in product([b"", *keys], [*keys, None]):
+        inside = [key for key in keys if start <= key and (end is None or key < end)]
+        assert [key for key, _ in store.scan(0, start, end)] == inside
+        assert [key for key, _ in store.scan(0, start, end, reverse=True)] == inside[::-1]
+        for rows_max in (1, 3):
+            rest = inside[rows_max] if len(inside) > rows_max else None
+            assert store.count(0, start, end, rows_max) == (len(inside[:rows_max]), rest)
+
+
+@pytest.mark.parametrize("byte", [0, 3, -1])
+def test_repair_deletes_a_corrupt_local_row(tmp_path: Path, byte: int) -> None:
+    """The next flush writes it again."""
+    local = [(b"l%d" % number, b"pending") for number in range(3)]
+    with opened(tmp_path) as store:
+        store.commit({0: [*OLD, *local]})
+    flip(tmp_path, b"\x20\0l1pending", byte)
+    with opened(tmp_path) as store:
+        assert scrubbed(store) == {0}
+        replace_rows(store, 0, NEW)
+        assert (scrubbed(store), rows_of(store)) == (set(), [*NEW, local[0], local[2]])
+
+
+def test_sweep_deletes_an_abandoned_transfer_in_steps(store: Store) -> None:
+    store.stage(0, NEW)
+    assert store.usage().inactive_bytes > 0
+    assert not store.sweep(0, 100, iter)
+    sweep_all(store, 0)
+    assert (rows_of(store), store.shards_with_inactive_rows, store.usage().inactive_bytes) == (OLD, [], 0)
+    store.switch(0, keeps_local=True)
+    assert rows_of(store) == []
+
+
+def test_scan_that_began_before_the_switch_outlives_the_old_rows(store: Store) -> None:
+    store.stage(0, NEW)
+    scan = store.scan(0, b"", None)
+    store.switch(0, keeps_local=True)
+    sweep_all(store, 0)
+    assert list(scan) == OLD
+
+
+@pytest.mark.parametrize("shard", [0, SHARDS_MAX - 1])
+@pytest.mark.parametrize("steps", range(1, 7))
+def test_restart_after_any_step_finds_the_old_or_the_new_rows(tmp_path: Path, shard: int, steps: int) -> None:
+    """The steps replace the rows twice, so that both sides have their turn."""
+    with opened(tmp_path) as store:
+        store.commit({1: OLD, shard: OLD})
+        actions = [
+            lambda: store.stage(shard, NEW),
+            lambda: store.switch(shard, keeps_local=True),
+            lambda: store.sweep(shard, 2000, iter),
+            lambda: (sweep_all(store, shard), store.stage(shard, OLD)),
+            lambda: store.switch(shard, keeps_local=True),
+            lambda: store.sweep(shard, 2000, iter),
+        ]
+        for action in actions[:steps]:
+            action()
+    for is_read_only in (True, False):
+        with closing(LmdbStore(tmp_path, 1 << 24, is_read_only=is_read_only)) as store:
+            assert (rows_of(store, shard), rows_of(store, 1)) == (NEW if 2 <= steps <= 4 else OLD, OLD)
+            assert store.shards_with_inactive_rows == [shard]
+
+
+def switched(directory: Path) -> None:
+    """Write a store whose shard 0 has the new rows, and the old ones on its inactive side."""
+    with opened(directory) as store:
+        store.commit({0: OLD})
+        store.stage(0, NEW)
+        store.switch(0, keeps_local=True)
+
+
+@pytest.mark.parametrize("key", sides.RECORD_KEYS)
+@pytest.mark.parametrize("byte", [0, 8, -1])
+def test_one_corrupt_copy_of_the_record_does_not_change_sides(tmp_path: Path, key: bytes, byte: int) -> None:
+    switched(tmp_path)
+    flip(tmp_path, key + (1).to_bytes(8) + bytes(2), byte)
+    with opened(tmp_path) as store:
+        assert store.get(0, b"d100") == b"new 100"
+
+
+def test_store_whose_record_is_lost_does_not_open(tmp_path: Path) -> None:
+    switched(tmp_path)
+    for key in sides.RECORD_KEYS:
+        flip(tmp_path, key, 3)
+    with pytest.raises(Corrupt, match="the rows that locate its shards"):
+        opened(tmp_path)
+
+
+def test_store_whose_record_has_vanished_does_not_open(tmp_path: Path) -> None:
+    """A corrupt page can hide both copies. The node would serve the old rows, and sweep the new ones."""
+    switched(tmp_path)
+    with lmdb.open(str(tmp_path)) as env, env.begin(write=True) as txn:
+        for key in sides.RECORD_KEYS:
+            txn.delete(key)
+    with pytest.raises(Corrupt, match="the rows that locate its shards"):
+        opened(tmp_path)
+
+
+def test_compaction_and_repacking_keep_both_sides(tmp_path: Path) -> None:
+    switched(tmp_path)
+    with opened(tmp_path) as store:
+        assert store.repack(b"", 1 << 20, iter) == b""
+        store.begin_compaction()
+        assert store.compact(1 << 20, iter) is None
+    with opened(tmp_path) as store:
+        assert (rows_of(store), store.shards_with_inactive_rows) == (NEW, [0])
+
+
+@pytest.mark.parametrize("byte", [0, 1, 3, -1])
+def test_corrupt_inactive_row_marks_no_shard_and_is_swept(tmp_path: Path, byte: int) -> None:
+    switched(tmp_path)
+    flip(tmp_path, b"\0\0d150old 150", byte, 0x40)
+    with opened(tmp_path) as store:
+        assert not scrubbed(store)
+        sweep_all(store, 0)
+        assert (scrubbed(store), rows_of(store)) == (set(), NEW)
+
+
+@pytest.mark.parametrize("row", [0, 297, 298, 299])
+@pytest.mark.parametrize(("byte", "mask"), [(0, 0x80), (0, 0x40), (2, 0x40), (5, 0x10)])
+@pytest.mark.parametrize("switches", [0, 1])
+def test_corrupt_key_next_to_the_staged_rows_hides_nothing_and_is_repaired_by_the_switch(
+    tmp_path: Path, row: int, byte: int, mask: int, switches: int
+) -> None:
+    """The two sides share a page, in which the corrupt key could misdirect the writes."""
+    with opened(tmp_path) as store:
+        for _ in range(switches):
+            store.switch(0, keeps_local=True)
+        store.commit({0: OLD[:300]})
+    flip(tmp_path, bytes([0x40 * switches, 0]) + b"".join(OLD[row]), byte, mask)
+    with opened(tmp_path) as store:
+        store.stage(0, NEW)
+        for key, value in OLD[:300]:
+            with suppress(CorruptRow):
+                assert store.get(0, key) == value
+        with pytest.raises(CorruptRow):
+            list(store.scan(0, b"", None))
+        assert scrubbed(store) == {0}
+        store.switch(0, keeps_local=True)
+        assert (scrubbed(store), rows_of(store)) == (set(), NEW)
+        replace_rows(store, 0, [])
+        assert (scrubbed(store), rows_of(store)) == (set(), [])
