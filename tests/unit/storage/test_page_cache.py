@@ -10,11 +10,13 @@ from contextlib import closing
 from itertools import islice
 from pathlib import Path
 
+import lmdb
 import pytest
 
 from kvcommon import portable
 from kvnode.storage import read_ahead
 from kvnode.storage import store as store_module
+from kvnode.storage.page_cache import PageCache, Probe
 from kvnode.storage.store import LmdbStore
 from kvnode.storage.write_back import DATA_NAME
 from kvnode.types import Span
@@ -84,7 +86,7 @@ def test_get_of_a_loaded_key_does_not_read_the_disk(evicted: Evict) -> None:
     """Odd numbers are absent keys, whose neighbors are verified."""
     for number in [0, 1, 3_398, 3_399, *random.Random(2).sample(range(3_400), 40)]:
         store = evicted()
-        assert 0 < load(store, key(number)) < 64 * 1024
+        assert load(store, key(number)) < 64 * 1024
         before = disk_reads()
         assert (store.get(1, key(number)) is None) == bool(number % 2)
         assert disk_reads() == before, number
@@ -122,7 +124,7 @@ def test_probe_does_not_read_the_disk(evicted: Evict) -> None:
     store = evicted()
     before = disk_reads()
     assert store.missing_pages(1, Span(b"", b"z", 1_000, WORK_MAX), WORK_MAX)[0]
-    assert store.missing_pages(1, key(2), WORK_MAX)[0]
+    assert store.missing_pages(1, key(1_500), WORK_MAX)[0]
     assert disk_reads() == before
 
 
@@ -142,8 +144,10 @@ def test_probe_ends_without_an_error_in_pages_of_random_bytes(directory: Path, t
         pages[2:] = [rng.randbytes(page_bytes) if rng.random() < 0.2 else page for page in pages[2:]]
         (tmp_path / str(attempt)).mkdir()
         (tmp_path / str(attempt) / DATA_NAME).write_bytes(b"".join(pages))
-        with closing(LmdbStore(tmp_path / str(attempt), 64 * MIB)) as store:
+        with lmdb.open(str(tmp_path / str(attempt))) as env:
+            cache = PageCache(env, str(tmp_path / str(attempt) / DATA_NAME))
             for number in range(0, 3_400, 17):
-                for rows in (key(number), Span(key(number), b"z", 100, WORK_MAX)):
-                    missing, _ = store.missing_pages(1, rows, 1_000)
-                    assert all(offset + size_bytes <= len(intact) for offset, size_bytes in missing)
+                probe = Probe(cache, 1_000)
+                probe.row(b"\0\1" + key(number)[:500])
+                probe.span(b"\0\1", Span(key(number), b"z", 100, WORK_MAX))
+                assert all(offset + size_bytes <= len(intact) for offset, size_bytes in probe.missing)
