@@ -11,7 +11,6 @@ client's retries may follow it, and later entries may depend on it, as a decisio
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -23,8 +22,14 @@ from kvnode.backup.coordinator import header_of
 from kvnode.backup.shard_snapshot import ShardSnapshot, commit_of
 from kvnode.errors import Corrupt, UnusableDirectory
 from kvnode.invariant import InvariantViolated
-from kvnode.membership.replayed_log import ReplayedLog, format_keys, recorded_commits, transaction_losses
-from kvnode.protocol.clock import BOUND_AHEAD_MS
+from kvnode.membership.replayed_log import (
+    LOST_WRITES,
+    ReplayedLog,
+    describe_log_ends,
+    format_keys,
+    recorded_commits,
+    transaction_losses,
+)
 from kvnode.protocol.raft.log import RaftLog
 from kvnode.runtime.wal_replay import Identity, Recovered
 from kvnode.shard.expiry import EXPIRING, LEASED
@@ -35,7 +40,7 @@ from kvnode.shard.transaction_table import Prepared, TxnOutcome
 from kvnode.storage.long_keys import LINK_SIZE_BYTES, ROOT_SIZE_BYTES
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import Store, successor
-from kvnode.types import Hlc, Index, Shard, Txn
+from kvnode.types import Entry, Hlc, Index, Shard, Txn
 
 
 class SurvivingDataDir(NamedTuple):
@@ -89,6 +94,7 @@ class Salvage:
         """
         self._stop_before = stop_before or {}
         self._mark = mark
+        self._sources = sources
         if len({(source.identity.cluster_id, source.cluster_map.history) for source in sources}) > 1:
             nodes = ", ".join(f"{source.identity.node} of {source.identity.cluster_id}" for source in sources)
             raise UnusableDirectory(
@@ -186,7 +192,7 @@ class Salvage:
         counts = ", ".join(f"{count} {name}" for name, count in Counter(map(command_name, left_out)).items())
         self._problems.append(
             f"The salvage stopped before {describe_entry(shard, left_out[0])}. That entry and all later ones "
-            f"are lost ({counts}). No strong write among them was acknowledged, unless a replica applied it. "
+            f"are lost ({counts}). {_acknowledged_warning(shard, left_out, self._sources)} "
             "A transaction that has all its votes is kept with all its values, even if its end is lost."
         )
         return replayed
@@ -208,16 +214,16 @@ class Salvage:
 
     def _losses(self) -> Iterator[str]:
         yield from self._problems
+        ends: dict[Shard, str] = {}
+        for source in self._sources:
+            own = {shard: found for shard, found in self._shards.items() if found.source is source}
+            ends |= describe_log_ends(source.identity.node, source.recovered.alive_ms, own)
         for shard, placement in enumerate(self._map.shards):
             replayed = self._shards.get(shard)
             if replayed is None:
                 yield f"Shard {shard}: ALL ITS KEYS ARE LOST. It was on {', '.join(placement.now.voters)}."
                 continue
-            # The HLC equals the wall time only if no clock has ever run ahead.
-            is_date = 0 < replayed.hlc >> 16 <= replayed.source.recovered.alive_ms + BOUND_AHEAD_MS
-            written = f"; its last entry was written at {_format_time(replayed.hlc >> 16)}" if is_date else ""
-            ran = _format_time(replayed.source.recovered.alive_ms)
-            yield f"Shard {shard}: from {replayed.source.identity.node}, which ran until {ran}{written}."
+            yield ends[shard]
             if others := len(replayed.source.corrupt_rows.get(shard, ())) - len(replayed.lost):
                 yield (
                     f"Shard {shard}: {others} other rows are corrupt and were left out. "
@@ -233,17 +239,34 @@ class Salvage:
                     f"Shard {shard}: a corrupt row may have held the common beginning of several long keys. "
                     "All of those keys are lost."
                 )
-        yield (
-            "Strong writes acknowledged after these times are lost, as are earlier ones that had not reached "
-            "these nodes yet. Writes that were never acknowledged may appear."
-        )
+        yield LOST_WRITES
         yield from transaction_losses(self._shards)
         yield "Eventual writes that had not taken effect in these logs are lost."
         names = ", ".join(member.name for member in self._map.members)
         yield f"Never start {names} with their old data directories again."
 
 
-def _format_time(unix_ms: int) -> str:
-    return (
-        time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(unix_ms / 1000)) if unix_ms else "an unknown time"
-    )
+def _acknowledged_warning(
+    shard: Shard, left_out: Sequence[Entry], sources: Sequence[SurvivingDataDir]
+) -> str:
+    """Say whether clients may have been told that the entries which a salvage leaves out took effect."""
+    stop = left_out[0].index
+    applied = 0
+    committed = 0
+    for source in sources:
+        with suppress(Corrupt):
+            applied = max(applied, StateMachine.position(source.store.get(shard, META)).index)
+        committed = max(committed, source.recovered.shard(shard).hard_state.commit)
+    if applied >= stop:
+        return (
+            f"WARNING: a replica has applied the entries up to {applied}, so their writes may have been "
+            f"ACKNOWLEDGED, and entry {stop} does not crash every replica."
+        )
+    condition = f"unless entry {stop} is the one that the nodes' logs name as crashing every replica."
+    # The crashing entry is committed too, so only the commands after it suggest a wrong index.
+    if any(entry.index <= committed and command_name(entry) != "term_start" for entry in left_out[1:]):
+        return (
+            f"WARNING: the entries up to {committed} are committed, so ACKNOWLEDGED WRITES ARE PROBABLY "
+            f"LOST, {condition}"
+        )
+    return "Acknowledged writes may be among them, " + condition

@@ -6,12 +6,14 @@ different shards may end at different times, so one shard can have a transaction
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Mapping
 
 from kvcommon.key_text import quote_key
 from kvnode.codec.messages import Command, PrepareCommand
 from kvnode.errors import Corrupt
 from kvnode.invariant import InvariantViolated
+from kvnode.protocol.clock import BOUND_AHEAD_MS, physical_ms
 from kvnode.protocol.raft.log import RaftLog
 from kvnode.protocol.two_phase_commit.messages import txn_of
 from kvnode.protocol.two_phase_commit.participant import State
@@ -20,10 +22,15 @@ from kvnode.shard.failed_entry import MarkEntry, describe_failure
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.transaction_table import TxnOutcome
 from kvnode.storage.memtable import Table
-from kvnode.types import Entry, Hlc, Shard, Txn
+from kvnode.types import Entry, Hlc, NodeName, Shard, Txn
 
 LISTED_MAX = 20
 """The maximum number of keys, and of transactions, that a loss report lists."""
+LOST_WRITES = (
+    "Strong writes acknowledged after these times are lost, as are earlier ones that had not reached "
+    "these nodes yet. Writes that were never acknowledged may appear."
+)
+"""The sentence that follows the lines of `describe_log_ends`."""
 
 
 class ReplayedLog:
@@ -84,6 +91,29 @@ class ReplayedLog:
         return self.machine.transactions.state_of(txn) is not State.INIT
 
 
+def describe_log_ends(node: NodeName, alive_ms: int, shards: Mapping[Shard, ReplayedLog]) -> dict[Shard, str]:
+    """Say for each of a node's logs when it ends. `alive_ms` is the node's last record of its time."""
+    # The HLC equals the wall time only if no clock has ever run ahead.
+    written_ms = {
+        shard: physical_ms(replayed.hlc)
+        for shard, replayed in shards.items()
+        if 0 < physical_ms(replayed.hlc) <= alive_ms + BOUND_AHEAD_MS
+    }
+    # A node records its time only every few seconds, so an entry may show that it ran longer.
+    ran = _format_time(max([alive_ms, *written_ms.values()]))
+    return {
+        shard: f"Shard {shard}: from {node}, which ran until {ran}; "
+        f"its last entry was written at {_format_time(written_ms.get(shard, 0))}."
+        for shard in shards
+    }
+
+
+def _format_time(unix_ms: int) -> str:
+    return (
+        time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(unix_ms / 1000)) if unix_ms else "an unknown time"
+    )
+
+
 def recorded_commits(shards: Mapping[Shard, ReplayedLog]) -> dict[Txn, TxnOutcome]:
     """Return the transactions that at least one shard has committed."""
     return {
@@ -100,6 +130,12 @@ def transaction_losses(shards: Mapping[Shard, ReplayedLog]) -> list[str]:
     losses = partial[:LISTED_MAX]
     if len(partial) > LISTED_MAX:
         losses.append(f"{len(partial) - LISTED_MAX} more transactions are partially applied.")
+    if partial:
+        losses.append(
+            "The keys and values of the missing parts are lost. Use the listed keys to identify each "
+            "transaction in your application. After the recovery, repeat its missing writes or undo its "
+            "applied ones."
+        )
     losses.append(
         "If a shard is lost or lags far behind the others, there may be more partially applied "
         "transactions that no log records."

@@ -19,6 +19,7 @@ from kvnode.codec.messages import Command, DecideCommand, ForgetCommand, Resolve
 from kvnode.errors import UnusableDirectory
 from kvnode.membership import generation
 from kvnode.membership.replayed_log import ReplayedLog, recorded_commits, transaction_losses
+from kvnode.protocol.clock import stamp_at
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_of, names_in, successor
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuration
 from kvnode.protocol.raft.role import ENTRY_COMMAND
@@ -163,7 +164,9 @@ def _recovered_rows(
         replayed.apply(Entry(machine.applied + 1, machine.applied_term, ENTRY_COMMAND, command.encode()))
     # A stored result may report writes that another shard has lost. And a transaction that this shard has
     # lost may have taken effect in another, so its retry must not execute either (invariant 12).
-    machine.clients.forget_all(survivor.recovered.clock_bound)
+    # The lost nodes may have run until now. If this clock is ahead, `SessionExpired` gives clients a start
+    # time that the shard accepts, and no node's clock moves.
+    machine.clients.forget_all(max(survivor.recovered.clock_bound, stamp_at(now_ms)))
     machine.before_freeze()
     return replayed.table.freeze().items()
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from kvapi.v1.access_pb2 import AccessRules
 from kvnode.config.settings import Config
 from kvnode.membership.generation import inherited_rules
+from kvnode.membership.replayed_log import LOST_WRITES, describe_log_ends
 from kvnode.membership.unsafe_recovery import Survivor, force_new_cluster, read_survivor
 from kvnode.process.exit_codes import EXPECTED_ERRORS, FAILED, OK, UNUSABLE_DATA, USAGE, exit_code, fail
 from kvnode.storage.directory import STORE_NAME, lock_data_dir
@@ -76,8 +77,6 @@ def _describe_losses(survivor: Survivor, trust_users: bool) -> str:
     """Return a description of what forcing a new cluster would lose."""
     me = survivor.me
     others = ", ".join(survivor.others) or "other nodes"
-    alive_s = survivor.recovered.alive_ms / 1000
-    last_ran = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(alive_s)) if alive_s else "an unknown time"
     lines = [
         f"{me} would become a one-node cluster. It has {len(survivor.ends)} of "
         f"{len(survivor.cluster_map.shards)} shards."
@@ -90,8 +89,8 @@ def _describe_losses(survivor: Survivor, trust_users: bool) -> str:
         )
         return "\n".join(lines)
     lines += [
-        f"- It last ran at {last_ran}. Strong writes acknowledged after that time are lost,",
-        "  as are earlier ones that it had not received yet. Unacknowledged writes may appear.",
+        *(f"- {end}" for end in describe_log_ends(me, survivor.recovered.alive_ms, survivor.shards).values()),
+        f"- {LOST_WRITES}",
         *(f"- {loss}" for loss in survivor.transaction_losses),
         f"- Eventual writes that were stored only on {others} are lost.",
         f"- {others} will no longer be members. Never start them with their old data directories again.",

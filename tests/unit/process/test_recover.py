@@ -12,7 +12,7 @@ from kvnode.process import force_new_cluster as command
 from kvnode.process.exit_codes import FAILED, OK, UNUSABLE_DATA, USAGE
 from kvnode.process.force_new_cluster import run_force_new_cluster
 from kvnode.protocol.raft.role import ENTRY_COMMAND
-from kvnode.runtime.wal_replay import MAP_RECORD
+from kvnode.runtime.wal_replay import ALIVE_RECORD, MAP_RECORD
 from kvnode.storage.records import EntryRecord, NodeRecord
 from tests.support.cluster_map import bootstrap_map
 from tests.support.doctor_targets import make_config, stopped_node
@@ -36,7 +36,8 @@ def node_with(directory: Path, shards: int, *commands: Command) -> Config:
     entries = [EntryRecord(shard, 1, 1, ENTRY_COMMAND, term_start) for shard in range(shards)]
     for index, added in enumerate(commands, 2):
         entries.append(EntryRecord(0, index, 1, ENTRY_COMMAND, added.SerializeToString()))
-    stopped_node(directory, [NodeRecord(MAP_RECORD, bootstrap_map(config).SerializeToString()), *entries])
+    cluster_map = NodeRecord(MAP_RECORD, bootstrap_map(config).SerializeToString())
+    stopped_node(directory, [cluster_map, NodeRecord(ALIVE_RECORD, b"60000"), *entries])
     return config
 
 
@@ -72,7 +73,21 @@ def test_recover_lists_partial_transactions_before_the_confirmation(
     assert run_force_new_cluster(node_with(tmp_path, SHARDS, vote, commit), "", False) == OK
     output = capsys.readouterr().out
     assert "is applied in shard 0 (keys: 'debit') and missing in shard 5." in output
+    assert "repeat its missing writes or undo its applied ones" in output
     assert "there may be more partially applied transactions" in output
+
+
+@pytest.mark.parametrize(("written_s", "written", "ran"), [(30, "00:30", "01:00"), (62, "01:02", "01:02")])
+def test_recover_reports_when_each_log_ends(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], written_s: int, written: str, ran: str
+) -> None:
+    """The node last recorded its time at 01:00, but it cannot have written an entry after it stopped."""
+    put = Command(hlc=written_s * 1000 << 16, put={"key": b"k"})
+    assert run_force_new_cluster(node_with(tmp_path, SHARDS, put), "", False) == OK
+    output = capsys.readouterr().out
+    common = f"from n1, which ran until 1970-01-01 00:{ran} UTC; its last entry was written at"
+    assert f"Shard 0: {common} 1970-01-01 00:{written} UTC." in output
+    assert f"Shard 1: {common} an unknown time." in output
 
 
 def test_recover_refuses_to_lose_a_whole_shard(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

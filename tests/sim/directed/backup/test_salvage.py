@@ -182,3 +182,19 @@ async def test_salvage_names_an_entry_that_violates_an_invariant(
     assert f"entry {failing.index} of shard 0 (term {failing.term}, command unknown)" in report
     assert (0, failing.index) in marked
     assert contents(Salvage([data_dir], {0: failing.index}).chunks())[b"k"].value == b"v"
+
+
+@on_simulated_cluster()
+async def test_salvage_warns_if_it_leaves_out_committed_or_applied_writes(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    first = (await kv.put("k", "first")).revision
+    last = (await kv.put("k", "last")).revision
+    await asyncio.sleep(0.5)
+    assert await cluster.node("n3").storage.flusher.flush()
+    flushed = kill_and_recover(cluster, "n3")
+    await cluster.transfer(0, "n2")  # A new term records the commit index.
+    data_dir = kill_and_recover(cluster, "n2")
+    assert "are committed, so ACKNOWLEDGED WRITES" in Salvage([data_dir], {0: first}).header.losses[0]
+    assert "WARNING" not in Salvage([data_dir], {0: last}).header.losses[0]
+    assert "WARNING: a replica has applied" in Salvage([data_dir, flushed], {0: last}).header.losses[0]

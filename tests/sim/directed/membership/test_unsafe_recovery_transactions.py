@@ -91,3 +91,33 @@ def test_forced_cluster_ends_the_transaction_and_reports_it_as_a_salvage_does(
 
     with checker_disabled():  # The recovery loses committed entries on purpose.
         test()
+
+
+@pytest.mark.parametrize("clock_ahead_ms", [0, 3_600_000])
+def test_forced_cluster_rejects_a_request_that_began_after_the_survivor_stopped(clock_ahead_ms: int) -> None:
+    """The lost nodes have executed it. New requests succeed even if the command's clock was ahead."""
+
+    @on_simulated_cluster()
+    async def test(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+        machine = cluster.nodes["n3"]
+        machine.kill()
+        await asyncio.sleep(6)
+        name = kv_pb2.RequestId(session=bytes(16), sequence=1, started=cluster.node("n1").core.clock.now())
+        request = kv_pb2.IncrementRequest(key=b"n", request=name)
+        await cluster.stub("n1").Increment(request, timeout=5)
+        cluster.nodes["n1"].kill()
+        cluster.nodes["n2"].kill()
+        await asyncio.sleep(1)
+        wal = Wal(machine.disk, cluster.config.storage.segment_size_bytes)
+        now_ms = EPOCH_MS + int(cluster.loop.now * 1000) + clock_ahead_ms
+        force_new_cluster(read_survivor(wal, machine.store, "data"), wal, machine.store, 8, now_ms, False)
+        wal.close()
+        machine.start()
+        async with await cluster.client("after") as after:
+            for _ in range(3):
+                await after.put("new", "v")
+        with pytest.raises(grpc.RpcError, match="cannot tell"):
+            await cluster.stub("n3").Increment(request, timeout=5)
+
+    with checker_disabled():  # The recovery loses committed entries on purpose.
+        test()
