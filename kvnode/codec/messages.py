@@ -5740,15 +5740,18 @@ class GrantCommand(protobuf.Message):
 class RevokeCommand(protobuf.Message):
     """The message `kvapi.v1.RevokeCommand`."""
 
-    __slots__ = ("lease",)
+    __slots__ = ("allowed_prefixes", "lease")
 
-    def __init__(self, *, lease: int = 0) -> None:
+    def __init__(self, *, lease: int = 0, allowed_prefixes: list[bytes] | None = None) -> None:
         self.lease = lease
+        self.allowed_prefixes: list[bytes] = [] if allowed_prefixes is None else allowed_prefixes
 
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.lease:
             protobuf.write_uint64(out, 1, self.lease)
+        for allowed_prefixes_item in self.allowed_prefixes:
+            protobuf.write_blob(out, 2, allowed_prefixes_item)
         return out.getvalue()
 
     @staticmethod
@@ -5768,6 +5771,9 @@ class RevokeCommand(protobuf.Message):
             tag = reader.uint64()
             if tag == 8:
                 decoded.lease = reader.uint64()
+            elif tag == 18:
+                reader.count_part()
+                decoded.allowed_prefixes.append(reader.blob())
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -6783,6 +6789,7 @@ class KeyspaceRequest(protobuf.Message):
     """The message `kvapi.v1.KeyspaceRequest`."""
 
     __slots__ = (
+        "allowed_prefixes",
         "announce",
         "changes",
         "compact",
@@ -6859,6 +6866,7 @@ class KeyspaceRequest(protobuf.Message):
         copy: KeyspaceImport | None = None,
         announce: KeyspaceEndpoint | None = None,
         shard: int = 0,
+        allowed_prefixes: list[bytes] | None = None,
     ) -> None:
         self.keyspace = keyspace
         self.request = request
@@ -6886,6 +6894,7 @@ class KeyspaceRequest(protobuf.Message):
         self.copy = copy
         self.announce = announce
         self.shard = shard
+        self.allowed_prefixes: list[bytes] = [] if allowed_prefixes is None else allowed_prefixes
 
     @property
     def which_operation(self) -> str:
@@ -6984,6 +6993,8 @@ class KeyspaceRequest(protobuf.Message):
             protobuf.write_blob(out, 25, self.announce.encode())
         if self.shard:
             protobuf.write_uint32(out, 26, self.shard)
+        for allowed_prefixes_item in self.allowed_prefixes:
+            protobuf.write_blob(out, 27, allowed_prefixes_item)
         return out.getvalue()
 
     @staticmethod
@@ -7073,6 +7084,9 @@ class KeyspaceRequest(protobuf.Message):
                 decoded.announce = KeyspaceEndpoint.read(reader, reader.enter())
             elif tag == 208:
                 decoded.shard = reader.uint32()
+            elif tag == 218:
+                reader.count_part()
+                decoded.allowed_prefixes.append(reader.blob())
             else:
                 raise UnusualEncoding
         reader.leave(end)

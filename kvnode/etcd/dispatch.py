@@ -47,6 +47,9 @@ class KeyspaceOperations:
         if is_logged(request):
             kv.check_request_id(request.request)
             if request.lease_grant is not None and not request.lease_grant.ID:
+                # The original may be authorized again, and the id must not look like the caller's choice.
+                request = KeyspaceRequest.decode(request.encode())
+                assert request.lease_grant is not None
                 request.lease_grant.ID = self._rng.randrange(1, 1 << 63)
             return KeyspaceWrite(services, context, request, writes)
         if request.range is not None or request.txn is not None or request.hash is not None:

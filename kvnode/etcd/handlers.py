@@ -29,6 +29,7 @@ from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.space import Space
 from kvnode.runtime.timeouts import wait_for_event
 from kvnode.runtime.work_queue import WorkQueue
+from kvnode.shard.evaluate import check_lease_keys
 from kvnode.shard.keyspace.history import Keyspace
 from kvnode.shard.keyspace.leases import etcd_id_of, find_lease
 from kvnode.shard.replica import Replica
@@ -94,17 +95,20 @@ class Handlers:
             response.TTL = max(0, left_ms // 1000)
             response.grantedTTL = state.ttl_ms // 1000
             if asked.keys:
-                response.keys = await self._keys_of(replica, keyspace, lease, context)
+                response.keys = await self._keys_of(
+                    replica, keyspace, lease, request.allowed_prefixes, context
+                )
         return KeyspaceResponse(lease_time_to_live=response).encode()
 
     async def _keys_of(
-        self, replica: Replica, keyspace: Keyspace, lease: int, context: RequestContext
+        self, replica: Replica, keyspace: Keyspace, lease: int, prefixes: list[bytes], context: RequestContext
     ) -> list[bytes]:
         keys: list[bytes] = []
         start: bytes | None = keyspace.prefix
         while start is not None:
             await self.work_queue.reserve(context.user, "leases", LISTED_PER_TURN)
             self.router.local.check_hosted(replica)
+            check_lease_keys(replica.machine.expiry, lease, prefixes)
             start = _add_keys(keys, replica.machine.expiry.keys_of(lease, start), keyspace)
             if len(keys) > limits.KEYSPACE_LEASE_KEYS_LISTED_MAX:
                 raise KeyspaceError(

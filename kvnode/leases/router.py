@@ -23,6 +23,7 @@ from kvnode.runtime.timeouts import wait_for_outcome
 from kvnode.shard.apply_result import Granted
 from kvnode.shard.budget import read_cost
 from kvnode.shard.replica import Replica
+from kvnode.shard.row_layout import DATA
 from kvnode.types import STRONG, Seconds, Shard
 
 KEYS_LISTED = 4
@@ -133,16 +134,25 @@ class LeaseRouter:
         rest = [lease for lease in request.leases if lease not in renewed]
         renewed |= await self._renew_active(replica, rest, context) or set()
         ended = [lease for lease in rest if lease not in renewed]
-        changed = await self._changed_keys(replica, [key for key in request.keys if key.lease in renewed])
+        keys = [key for key in request.keys if key.lease in renewed]
+        changed = await self._changed_keys(replica, keys, context) if keys else []
         served = self.local.served(replica, STRONG)
         return kv_pb2.RenewResponse(ended=ended, key_changed=changed, served=served)
 
-    async def _changed_keys(self, replica: Replica, keys: Sequence[kv_pb2.LeasedKey]) -> list[int]:
+    async def _changed_keys(
+        self, replica: Replica, keys: Sequence[kv_pb2.LeasedKey], context: RequestContext
+    ) -> list[int]:
         """Return the leases whose keys were deleted or written again (invariant 28).
 
         The replica has just applied the renewal's entry, so it has every write that preceded the request. The
-        comparison of the lease keeps a caller from learning the revisions of other keys (invariant 27).
+        access policy has removed the keys that the caller may not read (invariant 27).
         """
+        loaded = self.services.prefetcher.load({replica.shard: [DATA + expected.key for expected in keys]})
+        if not loaded.done():
+            await asyncio.wait((loaded,), timeout=(context.deadline - self.local.driver.time()) / 2)
+            if not loaded.done():
+                # A slow disk must not fail the renewal (invariant 21). A later one checks the keys.
+                return []
         changed = []
         work = 0
         for expected in keys:
@@ -182,7 +192,9 @@ class LeaseRouter:
     async def _revoke(
         self, replica: Replica, request: kv_pb2.RevokeRequest, context: RequestContext
     ) -> kv_pb2.RevokeResponse:
-        command = Command(revoke=RevokeCommand(lease=request.lease))
+        command = Command(
+            revoke=RevokeCommand(lease=request.lease, allowed_prefixes=list(request.allowed_prefixes))
+        )
         await self._wait_for_flush(context)
         outcome: Any = await self.local.propose(replica, command, context)
         found = not outcome.unknown

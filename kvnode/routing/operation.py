@@ -24,7 +24,7 @@ from typing import Any, Final
 import structlog
 
 from kvnode import limits
-from kvnode.codec.messages import Command
+from kvnode.codec.messages import Command, RequestId
 from kvnode.concurrency.contention_queue import ContentionQueue
 from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.errors import CompareFailed, CorruptRow, DeadlineExpired, KvnodeError, NotLeader, OutcomeUnknown
@@ -47,6 +47,7 @@ from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.tasks import deliver
 from kvnode.runtime.waiters import resolve
 from kvnode.runtime.work_queue import WorkQueue
+from kvnode.shard.client_sessions import answer_to_retry
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import RowSet
 from kvnode.types import Change, Index, NodeName, Seconds, Shard
@@ -129,6 +130,7 @@ class Operation(Expiring):
         self.retries: Retries | None = None
         """The failed attempts, if there are any."""
         self._has_prefetched = False
+        self._has_looked_up = False
 
     # ---- for the owner -------------------------------------------------------------------------------------
 
@@ -297,6 +299,32 @@ class Operation(Expiring):
         responder = self._responder
         if self._end(error):
             resolve(responder, error)
+
+    def maybe_answer_retry(self, error: KvnodeError, shard: Shard, request: RequestId | None) -> bool:
+        """Answer a rejected write from an earlier attempt, if the local replica has one. Return True if so.
+
+        Most checks precede the log entry that recognizes a retry, but their errors must not hide that the
+        request has taken effect (invariant 12). A stored result is committed, so any replica may pass it to
+        `on_result`. After a transient error, the client tries again anyway.
+        """
+        if request is None or not error.definite or error.transient or self._is_done or self._has_looked_up:
+            return False
+        self._has_looked_up = True
+        replica: Replica | None = self.services.local.replicas.get(shard)
+        if replica is None:
+            return False
+        known = replica.machine.clients.look_up(request)
+        if known is not None and not isinstance(known, KvnodeError):
+            self.resume(partial(self.on_result, replica), answer_to_retry(known))
+        elif replica.is_leader and (txn := replica.machine.transactions.prepared_for(request)) is not None:
+            # A follower may still have the vote of an attempt that the leader has reported as aborted.
+            self.fail(
+                OutcomeUnknown(
+                    f"transaction {txn} is still executing this request, and may or may not take effect. "
+                    f"The retry failed: {error.message}"
+                )
+            )
+        return self._is_done
 
     def final_error(self, error: KvnodeError) -> KvnodeError:
         """Return the error for the client, which is not definite if an earlier attempt may take effect."""

@@ -25,7 +25,7 @@ from kvnode.codec.messages import (
     TxnResponse,
 )
 from kvnode.codec.protobuf import Message
-from kvnode.errors import InvalidRequest
+from kvnode.errors import InvalidRequest, KvnodeError
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing.operation import Operation, Services
@@ -121,6 +121,11 @@ class StrongWrite(Operation):
             self.advance()
         else:
             self.finish(self.response(replica, result).encode())
+
+    def fail(self, error: KvnodeError) -> None:
+        """End the write with the error, unless an earlier attempt has executed it."""
+        if not self.maybe_answer_retry(error, self._shard, self.command().request):
+            super().fail(error)
 
 
 class Put(StrongWrite):

@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 from kvapi.v1 import replication_pb2
 from kvnode import limits
 from kvnode.codec.messages import RequestId
-from kvnode.errors import CompareFailed, InvalidRequest, SessionExpired
+from kvnode.errors import CompareFailed, InvalidRequest, KvnodeError, OutcomeUnknown, SessionExpired
 from kvnode.types import Hlc, Index, Value
 
 RESULT_OVERHEAD_BYTES: Final = 120
@@ -80,6 +80,16 @@ Result = WriteResult | CompareFailure | TxnResult
 """A result that is remembered for retries."""
 LOST: Final = TxnResult(b"")
 """The result of a write that was executed, but whose response is not stored."""
+
+
+def answer_to_retry(known: Result | KvnodeError) -> WriteResult | TxnResult | KvnodeError:
+    """Return the outcome of a request for which `ClientSessions.look_up` has returned `known`."""
+    if isinstance(known, TxnResult) and not len(known.response):
+        return OutcomeUnknown(
+            "the request was executed, but its response is not stored; read the keys to see its effect",
+            executed="true",
+        )
+    return known.error() if isinstance(known, CompareFailure) else known
 
 
 class _Session:

@@ -28,7 +28,7 @@ from kvnode.codec.messages import (
     RangeResponse,
     TransactionPart,
 )
-from kvnode.errors import InvalidRequest
+from kvnode.errors import InvalidRequest, PermissionDenied
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks, revision_lock_of
 from kvnode.shard.budget import Budget, WorkMeter, copy_cost, too_much_work, write_cost
 from kvnode.shard.counters import added, number_of
@@ -40,6 +40,9 @@ EQUAL: Final[int] = kv_pb2.COMPARE_OPERATOR_EQUAL
 NOT_EQUAL: Final[int] = kv_pb2.COMPARE_OPERATOR_NOT_EQUAL
 GREATER: Final[int] = kv_pb2.COMPARE_OPERATOR_GREATER
 _CACHED_VALUE_SIZE_BYTES_MAX: Final = 16 * 1024
+
+_PREFIX_SEEKS_MAX: Final = 1_000
+"""The keys of a lease may lie in this many of a caller's prefixes. This bounds the work of checking them."""
 
 Operations = list[BatchOperation]
 Results = list[BatchResult]
@@ -62,6 +65,29 @@ def prefix_interval(prefix: bytes) -> Interval:
     """Return the interval of all keys that start with `prefix`."""
     stripped = prefix.rstrip(b"\xff")
     return Interval(prefix, stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else None)
+
+
+def check_lease_keys(expiry: Expiry, lease: int, prefixes: list[bytes]) -> None:
+    """Raise `PermissionDenied` if there are prefixes, and a key of the lease has none of them.
+
+    Another user may have attached keys that the lease's owner may not list or delete (invariant 27).
+    """
+    if not prefixes:
+        return
+    key = next(expiry.keys_of(lease), None)
+    seeks = 0
+    for prefix in sorted(prefixes):
+        if key is None or seeks == _PREFIX_SEEKS_MAX:
+            break
+        if key.startswith(prefix):
+            seeks += 1
+            end = prefix_interval(prefix).end
+            key = None if end is None else next(expiry.keys_of(lease, end), None)
+    if key is not None:
+        raise PermissionDenied(
+            "the lease has a key outside the caller's permissions, so the caller may neither revoke the "
+            "lease nor list its keys; let it expire, or ask a user who has permission for all its keys"
+        )
 
 
 def written_keys(operations: Operations, sequence_suffix: bytes = b"") -> list[bytes]:

@@ -33,6 +33,7 @@ from kvnode.codec.messages import (
     RangeResponse,
     RequestId,
     ResolveCommand,
+    RevokeCommand,
     SessionPosition,
     TransactionId,
     TransactionPart,
@@ -46,7 +47,6 @@ from kvnode.errors import (
     KvnodeError,
     LeaseEnded,
     NotANumber,
-    OutcomeUnknown,
     Overloaded,
     PermissionDenied,
 )
@@ -66,12 +66,14 @@ from kvnode.shard.client_sessions import (
     Result,
     TxnResult,
     WriteResult,
+    answer_to_retry,
 )
 from kvnode.shard.counters import changed
 from kvnode.shard.evaluate import (
     Operations,
     ReadSet,
     Versions,
+    check_lease_keys,
     check_puts,
     effects_of,
     has_sequential_put,
@@ -512,13 +514,8 @@ class StateMachine:
         if request is None:
             return self._execute(index, command)
         known = self.clients.find(request, command.hlc)
-        if isinstance(known, TxnResult) and not len(known.response):
-            return OutcomeUnknown(
-                "the request was executed, but its response is not stored; read the keys to see its effect",
-                executed="true",
-            )
         if known is not None:
-            return known.error() if isinstance(known, CompareFailure) else known
+            return answer_to_retry(known)
         result = self._execute(index, command)
         # Other errors are not recorded, so the client can retry a rejected request with the same id.
         if isinstance(result, CompareFailed):
@@ -556,7 +553,7 @@ class StateMachine:
         if command.grant is not None:
             return self._on_grant(index, command.grant)
         if command.revoke is not None:
-            return self.revoke(index, command.revoke.lease)
+            return self._on_revoke(index, command.revoke)
         if command.expire is not None:
             return self._on_expire(index, command.expire)
         if command.delete_prefix is not None:
@@ -678,6 +675,13 @@ class StateMachine:
         lease = lease_id(self.generation, index, grant.shard, grant.owner & OWNER_MAX)
         self.expiry.leases.grant(lease, grant.ttl_ms, self.expiry.lease_time_ms)
         return Granted(lease)
+
+    def _on_revoke(self, index: Index, command: RevokeCommand) -> Expired | PermissionDenied:
+        try:
+            check_lease_keys(self.expiry, command.lease, command.allowed_prefixes)
+        except PermissionDenied as error:
+            return error
+        return self.revoke(index, command.lease)
 
     def revoke(self, index: Index, lease: int) -> Expired:
         """End a lease and delete the first batch of its keys. Only an entry's handler may call this."""

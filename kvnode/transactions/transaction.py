@@ -10,14 +10,14 @@ from typing import Any
 
 from kvnode.codec.messages import Command, TransactCommand, TransactionPart, TxnRequest, TxnResponse
 from kvnode.codec.protobuf import Message
-from kvnode.errors import InvalidRequest
+from kvnode.errors import InvalidRequest, KvnodeError
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing import session
 from kvnode.routing.operation import Operation, Services
 from kvnode.routing.planner import Forward, Read, Serve, WaitForLeader
 from kvnode.routing.reads import ShardRead
 from kvnode.routing.responses import add_text
-from kvnode.routing.writes import StrongWrite
+from kvnode.routing.writes import StrongWrite, reused_request_id
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.client_sessions import TxnResult
 from kvnode.shard.evaluate import ReadSet, locks_of
@@ -92,6 +92,18 @@ class Transaction(Operation):
             self.finish(
                 response if isinstance(response, bytes) else _complete(self._request, response).encode()
             )
+
+    def fail(self, error: KvnodeError) -> None:
+        """End the transaction with the error, unless an earlier attempt has executed it."""
+        request_id = self._request.request if self.is_write and len(self._parts.parts) > 1 else None
+        if not self.maybe_answer_retry(error, self._parts.anchor, request_id):
+            super().fail(error)
+
+    def on_result(self, replica: Replica, result: Any) -> None:
+        """Respond with the result that the anchor has stored for an earlier attempt."""
+        if not isinstance(result, TxnResult):
+            raise reused_request_id()
+        self._on_response(TxnResponse.decode(result.response))
 
     def on_end(self, error: BaseException | None) -> None:
         """Release the client's reservations on this node."""

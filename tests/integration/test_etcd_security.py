@@ -177,6 +177,34 @@ def test_a_confined_user_cannot_use_the_leases_of_others(port: SecurePort, app: 
         assert json.load(connection.getresponse())["error"]["message"] == DENIED
 
 
+def test_a_confined_user_cannot_grant_the_id_of_an_ended_lease(
+    port: SecurePort, app: str, owner: str
+) -> None:
+    with port.client(owner) as client:
+        lease = client.call("LeaseGrant", TTL=600).ID
+        client.call("LeaseRevoke", ID=lease)
+        assert port.outcome(app, "LeaseGrant", ID=lease, TTL=600) == DENIED
+        assert port.outcome(app, "LeaseGrant", TTL=600) == "OK"
+        assert client.call("LeaseGrant", ID=lease, TTL=600).TTL == 600
+
+
+def test_the_owner_of_a_shared_lease_needs_permission_for_its_keys(
+    port: SecurePort, app: str, owner: str
+) -> None:
+    with port.client(app) as confined, port.client(owner) as client:
+        lease = confined.call("LeaseGrant", TTL=600).ID
+        for key in (b"app/shared", b"config/shared", b"private"):
+            client.call("Put", key=key, lease=lease)
+        assert port.outcome(app, "LeaseTimeToLive", ID=lease, keys=True) == DENIED
+        assert port.outcome(app, "LeaseTimeToLive", ID=lease) == "OK"
+        client.call("DeleteRange", key=b"private")
+        assert confined.call("LeaseTimeToLive", ID=lease, keys=True).keys == [b"app/shared", b"config/shared"]
+        assert port.outcome(app, "LeaseRevoke", ID=lease) == DENIED
+        assert client.call("DeleteRange", key=b"config/shared").deleted == 1
+        confined.call("LeaseRevoke", ID=lease)
+        assert client.call("Range", key=b"app/shared").count == 0
+
+
 def test_the_native_service_applies_the_same_rules(port: SecurePort, app: str) -> None:
     reader = port.user("auditor", read=[b""])
 

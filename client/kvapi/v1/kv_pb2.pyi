@@ -812,10 +812,12 @@ class RenewResponse(_message.Message):
     def __init__(self, ended: _Optional[_Iterable[int]] = ..., denied: _Optional[_Iterable[int]] = ..., key_changed: _Optional[_Iterable[int]] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class RevokeRequest(_message.Message):
-    __slots__ = ("lease",)
+    __slots__ = ("lease", "allowed_prefixes")
     LEASE_FIELD_NUMBER: _ClassVar[int]
+    ALLOWED_PREFIXES_FIELD_NUMBER: _ClassVar[int]
     lease: int
-    def __init__(self, lease: _Optional[int] = ...) -> None: ...
+    allowed_prefixes: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, lease: _Optional[int] = ..., allowed_prefixes: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class RevokeResponse(_message.Message):
     __slots__ = ("found", "served")

@@ -259,10 +259,12 @@ class GrantCommand(_message.Message):
     def __init__(self, ttl_ms: _Optional[int] = ..., shard: _Optional[int] = ..., owner: _Optional[int] = ...) -> None: ...
 
 class RevokeCommand(_message.Message):
-    __slots__ = ("lease",)
+    __slots__ = ("lease", "allowed_prefixes")
     LEASE_FIELD_NUMBER: _ClassVar[int]
+    ALLOWED_PREFIXES_FIELD_NUMBER: _ClassVar[int]
     lease: int
-    def __init__(self, lease: _Optional[int] = ...) -> None: ...
+    allowed_prefixes: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, lease: _Optional[int] = ..., allowed_prefixes: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class ExpireCommand(_message.Message):
     __slots__ = ("renew", "resume_at")

@@ -182,6 +182,27 @@ def _require_lease_owner(caller: Principal, leases: Sequence[int]) -> None:
             )
 
 
+def _renew(caller: Principal, request: kv_pb2.RenewRequest) -> None:
+    _require_lease_owner(caller, request.leases)
+    keys = request.keys
+    if len(keys) <= limits.RENEW_KEYS_MAX:  # Validation rejects a longer list.
+        # Even the time that reading a key takes reveals its size. A denial would cost the caller its leases.
+        for position in reversed(range(len(keys))):
+            if not keys[position].key.startswith(caller.permissions.read):
+                del keys[position]
+
+
+def _revoke(caller: Principal, request: kv_pb2.RevokeRequest) -> None:
+    _require_lease_owner(caller, [request.lease])
+    if caller.kind == "user":
+        request.allowed_prefixes[:] = _allowed_prefixes(b"", caller.permissions.write)
+
+
+def _allowed_prefixes(whole: bytes, prefixes: tuple[bytes, ...]) -> list[bytes]:
+    """Return the caller's prefixes, or none if they cover `whole`, the prefix of all keys in question."""
+    return [] if whole.startswith(prefixes) else list(prefixes)
+
+
 def _keyspace(caller: Principal, request: KeyspaceRequest) -> None:
     """Check the native keys that a request may touch, and state whose leases it may use."""
     permissions = caller.permissions
@@ -215,6 +236,16 @@ def _keyspace(caller: Principal, request: KeyspaceRequest) -> None:
     request.own_leases_only = not prefix.startswith(permissions.write)
     if request.lease_time_to_live is not None:
         request.own_leases_only = request.lease_time_to_live.keys and not prefix.startswith(permissions.read)
+        request.allowed_prefixes = _allowed_prefixes(prefix, permissions.read)
+    elif request.lease_revoke is not None:  # Native puts may have attached keys outside the keyspace.
+        request.allowed_prefixes = _allowed_prefixes(b"", permissions.write)
+    # The id may be that of an ended lease, whose holder would take the new lease for its own (invariant 19).
+    if request.lease_grant is not None and request.lease_grant.ID and request.own_leases_only:
+        raise denied(
+            caller,
+            f"choose the lease id {request.lease_grant.ID}: this requires write permission for the whole "
+            "keyspace; send the id 0, and the server assigns one",
+        )
 
 
 def _read_all(caller: Principal, request: Any) -> None:
@@ -262,10 +293,8 @@ POLICIES: Mapping[str, MethodPolicy] = {
         Operation=MethodPolicy("write"),
         Watch=MethodPolicy(rule=_watch),
         Grant=MethodPolicy(rule=_grant),
-        Renew=MethodPolicy(rule=lambda caller, request: _require_lease_owner(caller, request.leases)),
-        Revoke=MethodPolicy(
-            rule=lambda caller, request: _require_lease_owner(caller, [request.lease]), audited=WRITE
-        ),
+        Renew=MethodPolicy(rule=_renew),
+        Revoke=MethodPolicy(rule=_revoke, audited=WRITE),
         Leases=READ_ALL,
     ),
     **_service(

@@ -27,7 +27,7 @@ from kvnode.codec.messages import (
 from kvnode.errors import KeyspaceError, Overloaded, PermissionDenied
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.shard.budget import Budget, SpaceAllowance, WorkMeter, write_cost
-from kvnode.shard.evaluate import Write, written_keys
+from kvnode.shard.evaluate import Write, check_lease_keys, written_keys
 from kvnode.shard.expiry import REVOKED, Expiry
 from kvnode.shard.keyspace.evaluate import Evaluation
 from kvnode.shard.keyspace.history import ACTIVE, DROPPING, FOLLOWING, Keyspace, Keyspaces
@@ -205,6 +205,7 @@ class KeyspaceEntry:
             raise KeyspaceError(
                 f"lease {etcd_id} still has keys, so the copy lags behind etcd; try again", kind="diverged"
             )
+        check_lease_keys(expiry, lease, request.allowed_prefixes)
         self._machine.revoke(self._index, lease)
 
     # ---- administration ------------------------------------------------------------------------------------

@@ -62,7 +62,9 @@ class _Checker:
         self._seen_at = [tick for tick, _ in seen]
         self._seen = list(accumulate((revision for _, revision in seen), max, initial=1))
         self._writers: dict[int, Call] = {}
-        self._grants = {call.request.ID: call for call in calls if call.method == "LeaseGrant"}
+        self._grants = {
+            (call.response or call.request).ID: call for call in calls if call.method == "LeaseGrant"
+        }
         self._revokes = {call.request.ID: call for call in reversed(calls) if call.method == "LeaseRevoke"}
         self._compactions = [call for call in calls if call.method == "Compact" and call.response]
         self._ends: dict[int, int] = {}

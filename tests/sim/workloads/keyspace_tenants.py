@@ -97,9 +97,8 @@ class KeyspaceTenants(Tenants):
         return pb.EtcdPutRequest(key=OWN + b"0", value=self._value_for(OWN), lease=lease)
 
     async def _use_own_lease(self, token: Token) -> None:
-        lease = self._clients.unique()
-        if await self._send("LeaseGrant", pb.EtcdLeaseGrantRequest(ID=lease, TTL=2), token):
-            if await self._send("Put", self._put_with(lease), token):
+        if granted := await self._send("LeaseGrant", pb.EtcdLeaseGrantRequest(TTL=2), token):
+            if await self._send("Put", self._put_with(granted.ID), token):
                 self._world.counts["etcd leases used by tenants"] += 1
 
     async def _use_foreign_lease(self, token: Token) -> None:

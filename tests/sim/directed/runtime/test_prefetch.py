@@ -184,3 +184,33 @@ async def test_reads_and_writes_finish_although_no_page_stays_cached(
     await cluster.until(lambda: len({cluster.node(name).replicas[0].applied for name in cluster.nodes}) == 1)
     await evict(cluster)
     assert (await cluster.stub("n2").Get(kv_pb2.GetRequest(key=KEYS[0].encode()))).value == b"2"
+
+
+async def renewal_of_changed_key(cluster: SimulatedCluster, kv: AsyncClient) -> kv_pb2.RenewRequest:
+    await kv.put("k", "v")
+    lease = (await cluster.stub("n1").Grant(kv_pb2.GrantRequest(ttl_ms=60_000, key=b"k"))).lease
+    return kv_pb2.RenewRequest(leases=[lease], keys=[{"lease": lease, "key": b"k"}])
+
+
+@on_simulated_cluster()
+async def test_renewal_reads_no_uncached_key_on_the_event_loop(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    request = await renewal_of_changed_key(cluster, kv)
+
+    async def renew() -> None:
+        assert (await cluster.stub("n1").Renew(request, timeout=5)).key_changed == request.leases
+
+    await assert_only_threads_read(cluster, renew)
+
+
+@on_simulated_cluster()
+async def test_renewal_succeeds_although_its_key_cannot_be_loaded_in_time(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    request = await renewal_of_changed_key(cluster, kv)
+    await evict(cluster)
+    for worker in slow_reads(cluster, "n1"):
+        worker.hang()
+    renewed = await cluster.stub("n1").Renew(request, timeout=1)
+    assert (renewed.ended, renewed.key_changed) == ([], [])

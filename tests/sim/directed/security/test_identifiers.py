@@ -115,3 +115,35 @@ async def test_retry_executes_once_after_its_user_has_lost_another_permission(
         await cluster.stub("n2").Increment(request, metadata=token.metadata, timeout=5)
         await admin.change(**change)
     assert (await cluster.stub("n2").Increment(request, metadata=token.metadata, timeout=5)).value == 1
+
+
+@on_simulated_cluster()
+async def test_owner_revokes_a_lease_only_if_it_may_write_all_its_keys(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    _, guest = await add_users(cluster, write=[b"d/", b"b/", b"b/nested/"])
+    stub = cluster.stub("n2")
+    lease = (await stub.Grant(kv_pb2.GrantRequest(key=b"b/", ttl_ms=60_000), **guest)).lease
+    revoke = kv_pb2.RevokeRequest(lease=lease, allowed_prefixes=[b""])
+    for key in (b"b/1", b"b/nested/1", b"d/1"):
+        await stub.Put(kv_pb2.PutRequest(key=key, lease=lease), **guest)
+    for foreign in (b"a", b"b0", b"e"):
+        await stub.Put(kv_pb2.PutRequest(key=foreign, lease=lease), timeout=5)
+        assert await outcome(stub.Revoke(revoke, **guest)) == "PERMISSION_DENIED"
+        assert (await stub.Delete(kv_pb2.DeleteRequest(key=foreign), timeout=5)).found
+    assert (await stub.Revoke(revoke, **guest)).found
+    assert [item async for item in kv.range(prefix="")] == []
+
+
+@on_simulated_cluster()
+async def test_renewal_ignores_a_key_that_its_caller_may_not_read(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    _, guest = await add_users(cluster, write=[b"guest/"])
+    await kv.put("secret", "v")
+    stub = cluster.stub("n2")
+    grant = kv_pb2.GrantRequest(key=b"guest/", ttl_ms=60_000)
+    leases = [(await stub.Grant(grant, **guest)).lease for _ in range(2)]
+    keys = [{"lease": leases[0], "key": b"secret"}, {"lease": leases[1], "key": b"guest/deleted"}]
+    renewed = await stub.Renew(kv_pb2.RenewRequest(leases=leases, keys=keys), **guest)
+    assert (renewed.key_changed, renewed.ended, renewed.denied) == (leases[1:], [], [])

@@ -22,7 +22,8 @@ from kvnode.storage.disk import OutOfSpace
 from kvnode.storage.records import NodeRecord
 from kvnode.storage.snapshot import encode_chunks
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
-from tests.sim.directed.steps import remove
+from tests.sim.directed.steps import outcome, remove
+from tests.sim.workloads.txn import spread
 from tests.support.values import bytes_of
 
 MIB = 1 << 20
@@ -417,3 +418,33 @@ async def test_leader_transfers_leadership_for_a_write_that_fits_only_on_the_fol
     await kv.put("large", bytes(1_000_000))
     await asyncio.sleep(5)
     assert cluster.node("n1").storage.space.is_full
+
+
+@on_simulated_cluster(shards=2)
+async def test_retry_gets_its_first_answer_from_a_full_store(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """NO_SPACE would tell the client that an executed write has had no effect (invariant 12)."""
+    await limit(cluster, SMALL)
+    started = cluster.node("n1").core.clock.now()
+    ids = [kv_pb2.RequestId(session=bytes(16), sequence=number, started=started) for number in range(1, 7)]
+    increments = [{"increment": {"key": key}} for key in spread(b"n", 2, 2)]
+
+    async def answers(node: str) -> list[object]:
+        stub = cluster.stub(node)
+        mismatch = kv_pb2.PutRequest(key=b"k", if_revision=999, request=ids[4])
+        return [
+            (await stub.Put(kv_pb2.PutRequest(key=b"k", request=ids[0]), timeout=5)).revision,
+            (await stub.Increment(kv_pb2.IncrementRequest(key=b"i", request=ids[1]), timeout=5)).value,
+            (await stub.Txn(kv_pb2.TxnRequest(then=increments[:1], request=ids[2]), timeout=5)).results,
+            (await stub.Txn(kv_pb2.TxnRequest(then=increments, request=ids[3]), timeout=5)).results,
+            await outcome(stub.Put(mismatch, timeout=5)),
+        ]
+
+    first = await answers("n1")
+    await fill(kv)
+    await limit(cluster, SMALL - MIB // 4)
+    for node in cluster.nodes:
+        new = kv_pb2.PutRequest(key=b"k", request=ids[5])
+        assert await outcome(cluster.stub(node).Put(new, timeout=5)) == "NO_SPACE"
+        assert await answers(node) == first
