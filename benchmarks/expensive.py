@@ -40,6 +40,8 @@ TIMEOUT_S = 3.0
 REFUSED = ("INVALID_ARGUMENT", "FAILED_PRECONDITION")
 NESTED_OPERATIONS = 63
 """etcd's API accepts 64 nested transactions of this size, which is its limit of operations in all."""
+SESSIONS = 60
+"""This many of the largest session tokens fit into a batch."""
 
 
 class Shape(NamedTuple):
@@ -73,7 +75,7 @@ class Operations(NamedTuple):
 
 
 KINDS = ("put", "keep", "delete", "pop", "get", "range", "all", "names", "count", "sorted", "past", "compare")
-APIS = ("etcd", "txn", "txn across shards", "batch")
+APIS = ("etcd", "txn", "txn across shards", "batch", "batch with sessions")
 OPERATIONS = st.builds(
     Operations,
     st.sampled_from(KINDS),
@@ -130,6 +132,12 @@ def native_operation(operations: Operations, number: int) -> dict[str, Any]:
         return {"get": {"key": key}}
     prefix = PREFIX + f"{operations.shape}/".encode()
     return {"range": {"prefix": prefix, "limit": 1_000, "keys_only": operations.kind not in ("range", "all")}}
+
+
+def largest_token(number: int) -> bytes:
+    """Return a session token of almost the largest size, which differs for each number."""
+    positions = [{"shard": limits.SHARDS_MAX + at, "revision": 1 + number} for at in range(9_000)]
+    return kv_pb2.SessionToken(positions=positions).SerializeToString()
 
 
 class Cost(NamedTuple):
@@ -189,7 +197,12 @@ class Search:
                 TIMEOUT_S, txn={"success": [{"request_txn": {"success": one}} for one in groups]}
             )
         operations = [native_operation(part, number) for part, number in numbered]
-        if api == "batch":
+        if api == "batch with sessions":
+            operations = operations[:SESSIONS]
+            for number, operation in enumerate(operations):
+                [fields] = operation.values()
+                fields["session"] = largest_token(number)
+        if api.startswith("batch"):
             batch = kv_pb2.BatchRequest(operations=operations[: limits.BATCH_OPERATIONS_MAX])
             return lambda: self._kv.Batch(batch, timeout=TIMEOUT_S)
         other = [{"put": {"key": self._elsewhere}}] if api == "txn across shards" else []
@@ -263,6 +276,7 @@ def main(options: argparse.Namespace) -> int:
         @example("etcd", [Operations("all", "large", 1, 100)])
         @example("etcd", [Operations("all", "small", 1, 100)])
         @example("batch", [Operations("put", "large", 1_024, 1)])
+        @example("batch with sessions", [Operations("get", "small", 64, 1)])
         def explore(api: str, parts: list[Operations]) -> None:
             cost = search.measure(api, parts)
             target(cost.hold_ms, label="time")

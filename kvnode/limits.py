@@ -138,6 +138,13 @@ BATCH_RANGES_MAX: Final = 16
 BATCH_FORWARDED_GETS_MAX: Final = 128
 """The gets of one batch that other nodes serve at a time. Those nodes do not know when the response is full.
 """
+RESPONSES_SIZE_BYTES_MAX = 32 * 1024 * 1024
+"""The large responses that a node builds or that clients have not read yet. Further large reads wait.
+
+Watch streams have a second limit of this size. See `runtime.response_memory`.
+"""
+RESPONSE_SIZE_BYTES_FREE: Final = 32 * 1024
+"""A response of at most this size is not counted, and never waits."""
 
 ACKS_MAX: Final = 7
 """The highest `acks` of an eventual write, which is also the highest replication factor."""

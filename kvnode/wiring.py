@@ -547,6 +547,7 @@ def build_serving(
         env.rng,
         core.tracer.on_delivered,
         storage.prefetcher,
+        services.work_queue,
     )
     lessor = Lessor(driver, replicas, proposer, storage.space, env.monotonic or env.loop.time)
     leases = LeaseRouter(services, lessor, storage.space, config.clock.drift_max)

@@ -20,6 +20,7 @@ from kvnode import limits
 from kvnode.errors import Overloaded
 from kvnode.grpc_status import DETAILS_KEY, to_status
 from kvnode.runtime.request_context import LongWait
+from kvnode.runtime.response_memory import Claim, ResponseMemory
 from kvnode.types import NodeName, Seconds
 
 WAIT_S_MAX: Seconds = 0.4
@@ -138,9 +139,24 @@ class Admitted(LongWait):
     The request is parked while any of its operations is parked.
     """
 
-    def __init__(self, admission: AdmissionController, user: str, size_bytes: int) -> None:
+    def __init__(
+        self,
+        admission: AdmissionController,
+        user: str,
+        size_bytes: int,
+        responses: ResponseMemory | None,
+        connection: str,
+    ) -> None:
+        """Count the request. `responses` is None if it is forwarded, because the entry node counts those."""
+        self._responses = responses
+        self._connection = connection
+        self.claim: Claim | None = None
+        """The room for the response, once that is large."""
+        self.lacks_room = False
+        """True if the last call of `grow_response` has failed."""
         self._admission = admission
         self._user = user
+        self._request_size_bytes = size_bytes
         self._size_bytes = size_bytes
         self._counted_bytes = 0
         self._waits = 0
@@ -156,6 +172,8 @@ class Admitted(LongWait):
             self._admission.end_wait(self._user)
             raise
         self._waits += 1
+        if self.claim is not None:
+            self.claim.set(0)  # The limit for parked requests covers the finished reads meanwhile.
         if self._waits == 1 and not self._has_ended:
             self._admission.parked += 1
 
@@ -175,6 +193,24 @@ class Admitted(LongWait):
             self._count(self._size_bytes + size_bytes)
         self._size_bytes += size_bytes
 
+    def is_room_scarce(self) -> bool:
+        """Return True if unread responses take more than half of their limit."""
+        return self._responses is not None and 2 * self._responses.total > limits.RESPONSES_SIZE_BYTES_MAX
+
+    def grow_response(self, size_bytes: int) -> bool:
+        """Count the size of the unfinished response. Return False if the node has no room for it."""
+        if size_bytes <= limits.RESPONSE_SIZE_BYTES_FREE or self._responses is None:
+            return True
+        if self.claim is None:
+            self.claim = Claim(self._responses, self._user, self._connection)
+        self.lacks_room = not (self._waits or self.claim.grow(size_bytes))
+        return not self.lacks_room
+
+    def on_response_dropped(self) -> None:
+        """Forget the results so far, because the request will start again."""
+        self.lacks_room = False
+        self._size_bytes = self._request_size_bytes
+
     def _count(self, size_bytes: int) -> None:
         """Charge the parked request's size to the shared limit. Raise `Overloaded` if it does not fit."""
         more = size_bytes - limits.PARKED_SIZE_BYTES_FREE - self._counted_bytes
@@ -185,6 +221,8 @@ class Admitted(LongWait):
     def end(self) -> None:
         """Finish the request. Its operations may stay parked until their cancellation reaches them."""
         self._has_ended = True
+        if self.claim is not None:
+            self.claim.release()
         if self._waits:
             self._admission.parked -= 1
         self._admission.end(self._user)

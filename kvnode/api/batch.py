@@ -16,6 +16,7 @@ from typing import Any
 from librt.strings import BytesWriter
 
 from kvnode import limits
+from kvnode.api.methods import may_write
 from kvnode.api.validation.txn import request_of
 from kvnode.codec import protobuf
 from kvnode.codec.messages import BatchRequest, BatchResponse, BatchResult, GetRequest
@@ -25,6 +26,7 @@ from kvnode.observability.rpc import RpcInstrumentation
 from kvnode.observability.stages import BATCH_OPS, REPLY, Timeline
 from kvnode.routing.operation import Operation, Services, cancellation_error
 from kvnode.runtime.request_context import RequestContext
+from kvnode.runtime.response_memory import no_room
 from kvnode.types import BOUNDED, STRONG
 
 _FIELDS = {
@@ -61,6 +63,7 @@ class Batch(Operation):
         """Create the batch. `operation_for` validates a request and returns its operation."""
         super().__init__(services, context)
         self.instrumentation = instrumentation
+        self._request = request
         self._operations = request.operations
         self._operation_for = operation_for
         self._running: dict[int, _Item] = {}
@@ -103,6 +106,8 @@ class Batch(Operation):
                 self._start_item(window.queue.popleft(), window)
 
     def _start_item(self, number: int, window: _Window | None) -> None:
+        if self.done():
+            return
         operation = self._operations[number]
         kind, request = request_of(operation)
         if request is None:
@@ -134,22 +139,30 @@ class Batch(Operation):
         started.start(item)
 
     def count_read(self, size_bytes: int) -> bool:
-        """Count the result of a read, and return False if it does not fit into the response.
+        """Count the result of a read. If it does not fit, fail all unfinished reads and return False.
 
         Raise `Overloaded` if the batch is parked and the node has no room for the result.
         """
         self._read_bytes += size_bytes
         if self._read_bytes > limits.BATCH_RESPONSE_SIZE_BYTES_MAX:
-            return False
-        self.context.long_wait.hold(size_bytes)
-        return True
+            self._stop_reads(
+                Overloaded(
+                    f"the batch's response exceeds the limit of {limits.BATCH_RESPONSE_SIZE_BYTES_MAX} "
+                    "bytes; read the rest in another batch"
+                )
+            )
+        elif self.context.long_wait.grow_response(self._read_bytes):
+            self.context.long_wait.hold(size_bytes)
+            return True
+        elif may_write(self._request):
+            self._stop_reads(no_room())
+        else:
+            self.fail(no_room())  # `KvService` repeats the batch when there is room.
+        return False
 
-    def stop_reads(self) -> None:
-        """Fail the running reads and all later ones, because the response is full."""
-        error = self._full = Overloaded(
-            f"the batch's response exceeds the limit of {limits.BATCH_RESPONSE_SIZE_BYTES_MAX} bytes; "
-            "read the rest in another batch"
-        )
+    def _stop_reads(self, error: Overloaded) -> None:
+        """Fail the running reads and all later ones."""
+        self._full = error
         for item in [item for item in self._running.values() if item.kind in _READS]:
             if item.operation is not None:
                 item.operation.cancel()
@@ -213,7 +226,6 @@ class _Item:
             self.set_exception(error)
             return
         if not fits:
-            self._batch.stop_reads()
             return
         self._batch.instrumentation.finish(self.timeline, None)
         self._batch.store(self._number, result)

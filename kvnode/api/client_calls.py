@@ -11,6 +11,7 @@ from kvnode.errors import KvnodeError
 from kvnode.grpc_status import finish
 from kvnode.observability.rpc import Trailers, headers_of
 from kvnode.runtime.call import Call
+from kvnode.runtime.response_memory import Claim
 from kvnode.types import Seconds
 
 
@@ -60,6 +61,14 @@ class WireCall(ClientCall):
             self.wire_call.finish(0, "", trailers)
         else:
             self.wire_call.respond(outcome)
+
+    def release_when_sent(self, claim: Claim) -> None:
+        """Keep the claim while flow control blocks the response."""
+        if self.wire_call.is_blocked:
+            claim.keep_for(self.wire_call)
+            self.wire_call.add_done_callback(claim.release)
+        else:
+            claim.release()
 
     def reject(self, error: KvnodeError, encoded: bytes, should_shed: Callable[[Seconds], bool]) -> None:
         """Fail the call, and shed the next ones on its connection while the overload lasts."""

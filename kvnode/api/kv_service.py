@@ -17,7 +17,7 @@ from kvnode import limits
 from kvnode.api.admission import AdmissionController, Admitted
 from kvnode.api.batch import Batch
 from kvnode.api.lease_handlers import LeaseHandlers
-from kvnode.api.methods import Method
+from kvnode.api.methods import Method, may_write
 from kvnode.api.validation import kv, lease, txn
 from kvnode.codec.messages import (
     BatchRequest,
@@ -33,13 +33,22 @@ from kvnode.codec.messages import (
 from kvnode.errors import KvnodeError
 from kvnode.observability.recorder import LONG_POLL
 from kvnode.observability.rpc import RpcInstrumentation, trailers_of
-from kvnode.routing.operation import CoroutineOperation, Operation, Services, cancellation_error, unexpected
+from kvnode.routing import session
+from kvnode.routing.operation import (
+    Callback,
+    CoroutineOperation,
+    Operation,
+    Services,
+    cancellation_error,
+    unexpected,
+)
 from kvnode.routing.prefix_deletion import DeletePrefix, DeletePrefixPage
 from kvnode.routing.range_read import RangeRead
 from kvnode.routing.reads import Get
 from kvnode.routing.writes import ChangeTtl, Delete, EventualWrite, GetAndDelete, Increment, Put
 from kvnode.runtime.call import Call
 from kvnode.runtime.request_context import UNACCOUNTED, RequestContext, time_to_serve
+from kvnode.runtime.response_memory import Claim, ResponseMemory
 from kvnode.transactions.coordinators import Coordinators
 from kvnode.transactions.transaction import Transaction
 from kvnode.types import EVENTUAL, STRONG, Seconds
@@ -66,6 +75,7 @@ class KvService:
         self.admission = admission
         self._coordinators = coordinators
         self._leases = leases
+        self.responses = ResponseMemory(services.driver.loop, is_capped=True)
         self._queue: deque[_Request] = deque()
         self._started_in_iteration = 0
 
@@ -104,7 +114,10 @@ class KvService:
         if remaining > limits.DEADLINE_S_MAX:
             remaining = limits.REQUEST_TIMEOUT_S_DEFAULT
         deadline = now + time_to_serve(remaining)
-        admitted = None if method.is_renewal else Admitted(self.admission, user, size_bytes)
+        responses = None if call.hops else self.responses
+        admitted = (
+            None if method.is_renewal else Admitted(self.admission, user, size_bytes, responses, call.peer)
+        )
         context = RequestContext(
             min(deadline, now + limits.REQUEST_WAIT_S_MAX),
             call.hops,
@@ -144,6 +157,11 @@ class KvService:
 
     def operation_for(self, request: Any, context: RequestContext) -> Operation:
         """Validate a request, and return its operation. Raise a `KvnodeError` if it is invalid."""
+        if work := session.work_of(_token_of(request)):
+            return _InTurn(self.services, context, work, partial(self._operation_for, request, context))
+        return self._operation_for(request, context)
+
+    def _operation_for(self, request: Any, context: RequestContext) -> Operation:
         services = self.services
         shard_map = services.shard_map
         proposer = services.proposer
@@ -200,6 +218,12 @@ class KvService:
         return CoroutineOperation(services, context, partial(serve, request, context))
 
 
+def _token_of(request: Any) -> bytes:
+    if isinstance(request, (PutRequest, GetRequest, DeleteRequest, IncrementRequest, RangeRequest)):
+        return request.session
+    return request.session if isinstance(request, (TxnRequest, DeletePrefixRequest)) else b""
+
+
 def _is_long_poll(request: Any) -> bool:
     return isinstance(request, KeyspaceRequest) and request.changes is not None and request.changes.wait
 
@@ -211,6 +235,56 @@ def _consistency_of(request: Any) -> int:
     if isinstance(request, KeyspaceRequest) and request.range is not None and request.range.serializable:
         return EVENTUAL
     return 0 if isinstance(request, (BatchRequest, kv_pb2.OperationRequest)) else STRONG
+
+
+class _InTurn(Operation):
+    """A request that is expensive to validate, so that it waits in the `WorkQueue` even for that."""
+
+    def __init__(
+        self, services: Services, context: RequestContext, work: int, create: Callable[[], Operation]
+    ) -> None:
+        super().__init__(services, context)
+        self._work = work
+        self._create = create
+        self._operation: Operation | None = None
+
+    def advance(self) -> None:
+        """Start the request's own operation, or wait for a turn."""
+        if not self.services.work_queue.has_room:
+            self.defer("session token")
+            return
+        self.services.work_queue.charge(self._work)
+        # `run` would retry after an error, but the operation has done so already.
+        operation = self._create()
+        operation.has_large_token = True
+        self._operation = operation
+        operation.start(Callback(self._on_outcome))
+
+    def _on_outcome(self, outcome: Any) -> None:
+        if isinstance(outcome, KvnodeError):
+            self.fail(outcome)
+        else:
+            self.finish(outcome)
+
+    def on_end(self, error: BaseException | None) -> None:
+        """Cancel the operation if it is still running."""
+        operation = self._operation
+        self._operation = None
+        if operation is not None:
+            operation.cancel()
+
+
+class _WaitForRoom(Operation):
+    """Waits until a claim covers a response of the given size."""
+
+    def __init__(self, services: Services, context: RequestContext, claim: Claim, size_bytes: int) -> None:
+        super().__init__(services, context)
+        self._claim = claim
+        self._size_bytes = size_bytes
+
+    def advance(self) -> None:
+        """Start to wait."""
+        self.wait(partial(self._claim.wait, self._size_bytes, self.context), self.finish)
 
 
 class _Request:
@@ -251,12 +325,39 @@ class _Request:
         return self._is_done
 
     def set_result(self, response: bytes, /) -> None:
-        """Send the serialized response."""
+        """Send the serialized response. A read whose response finds no room is repeated later instead."""
+        admitted = self._admitted
+        claim: Claim | None = None
+        if admitted is not None:
+            if not admitted.grow_response(len(response)) and not may_write(self._request):
+                self._wait_for_room(admitted, len(response))
+                return
+            claim = admitted.claim
+            admitted.claim = None
         self._end(None)
         self._call.respond(response, trailers_of(self._context.timeline, self._call.headers))
+        if claim is not None:
+            claim.set(len(response))
+            self._call.release_when_sent(claim)
+
+    def _wait_for_room(self, admitted: Admitted, size_bytes: int) -> None:
+        assert admitted.claim is not None
+        admitted.on_response_dropped()
+        self._operation = _WaitForRoom(self._service.services, self._context, admitted.claim, size_bytes)
+        self._operation.start(Callback(self._on_room))
+
+    def _on_room(self, outcome: Any) -> None:
+        if isinstance(outcome, KvnodeError):
+            self.set_exception(outcome)
+        else:
+            self.start()
 
     def set_exception(self, error: KvnodeError, /) -> None:
-        """Send the error."""
+        """Send the error, unless a read has stopped early because its response has found no room."""
+        admitted = self._admitted
+        if admitted is not None and admitted.lacks_room and not may_write(self._request):
+            self._wait_for_room(admitted, limits.BATCH_RESPONSE_SIZE_BYTES_MAX)
+            return
         self._end(error)
         self._call.fail(error, trailers_of(self._context.timeline, self._call.headers))
 

@@ -33,11 +33,13 @@ async def serve_watches(
     `shards` is the cluster's shard count. `user` is empty if the caller is not a user.
     """
     try:
-        stream = watches.stream(user)
+        stream = watches.stream(user, call.peer())
     except KvnodeError as error:
         await abort(call, error)
         return
-    listener = watches.loop.create_task(_listen(stream, shards, requests), name="requests of watches")
+    listener = watches.loop.create_task(
+        _listen(watches, stream, shards, requests), name="requests of watches"
+    )
 
     def end(_: object) -> None:
         listener.cancel()
@@ -46,16 +48,21 @@ async def serve_watches(
     # A `finally` block would not run if the call is cancelled while the generator is suspended at `yield`.
     call.add_done_callback(end)
     while responses := await stream.responses():
-        for response in responses:
-            yield response
+        responses.reverse()
+        while responses:  # The stream must not keep a response that it has sent.
+            yield responses.pop()
     if stream.error is not None:
         await abort(call, stream.error)
 
 
-async def _listen(stream: Stream, shards: int, requests: AsyncIterator[kv_pb2.WatchRequest]) -> None:
+async def _listen(
+    watches: WatchManager, stream: Stream, shards: int, requests: AsyncIterator[kv_pb2.WatchRequest]
+) -> None:
     count = 0
     try:
         async for request in requests:
+            if isinstance(request, kv_pb2.WatchRequest):
+                await watches.wait_to_parse(request, stream.user)
             _handle(stream, shards, request)
             count += 1
             if count % REQUESTS_PER_ITERATION == 0:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
@@ -25,16 +26,18 @@ from kvnode.etcd.calls import embed
 from kvnode.etcd.operations import header_of, keyspace_of
 from kvnode.etcd.watcher import KeyspaceWatcher, filter_of
 from kvnode.routing.router import Router
-from kvnode.runtime.request_context import RequestContext
+from kvnode.runtime.request_context import LongWait, RequestContext
+from kvnode.runtime.response_memory import no_room
 from kvnode.runtime.space import Space
 from kvnode.runtime.timeouts import wait_for_event
 from kvnode.runtime.work_queue import WorkQueue
+from kvnode.shard.budget import copy_cost
 from kvnode.shard.evaluate import check_lease_keys
 from kvnode.shard.keyspace.history import Keyspace
 from kvnode.shard.keyspace.leases import etcd_id_of, find_lease
 from kvnode.shard.replica import Replica
 from kvnode.types import Seconds
-from kvnode.watch.event_batch import Budget
+from kvnode.watch.event_batch import ITERATION_BUDGET_US, Budget
 from kvnode.watch.manager import WatchManager
 
 CHANGES_WAIT: Seconds = 1.0
@@ -43,6 +46,8 @@ CHANGES_WAIT_MIN: Seconds = 0.05
 """A request waits for half of the time until its deadline. Without a minimum, a lock's waiter would spin."""
 LISTED_PER_TURN = 2_000
 """The leases, or the keys of a lease, that a request lists before other work gets a turn."""
+SMALL_READ_WORK = 100
+"""A read of changes with less work than this costs no more than any other request, and is not charged."""
 
 
 @dataclass(frozen=True)
@@ -174,15 +179,16 @@ class Handlers:
         is_woken = asyncio.Event()
         watch_filter = filter_of(request.keyspace, asked)
         watcher = KeyspaceWatcher(group, keyspace, watch_filter, start, is_woken.set, context.user)
+        events = b""
         try:
-            await self._fill(response, watcher, is_woken, asked.wait, context)
+            events = await self._fill(response, watcher, is_woken, asked.wait, context)
         except KeyspaceError as error:
             if error.metadata["kind"] != "compacted":
                 raise
             response.compact_revision = watcher.compacted
         finally:
             watcher.close()
-        return KeyspaceResponse(changes=response).encode()
+        return embed(b"", KeyspaceResponse.CHANGES_FIELD, response.encode() + events)
 
     async def _fill(
         self,
@@ -191,23 +197,40 @@ class Handlers:
         is_woken: asyncio.Event,
         waits: bool,
         context: RequestContext,
-    ) -> None:
+    ) -> bytes:
+        """Return the serialized events, and set the revision up to which they are complete."""
         assert response.header is not None
         loop = self.watches.loop
         until = loop.time() + min(CHANGES_WAIT, max(CHANGES_WAIT_MIN, (context.deadline - loop.time()) / 2))
         while True:
             is_woken.clear()
-            batch = watcher.read(Budget()) if watcher.is_readable else None
-            response.header.revision = watcher.revision
-            if batch is not None:
-                response.events = batch.changes
-            if batch is not None or loop.time() >= until or not (waits or watcher.has_backlog):
-                return
+            events = b""
+            revision = watcher.revision
+            if watcher.is_readable:
+                events, revision = await self.work_queue.run(
+                    context.user, "changes", partial(self._read, watcher, context.long_wait)
+                )
+            response.header.revision = revision
+            if events or loop.time() >= until or not (waits or watcher.has_backlog):
+                return events
             if watcher.is_readable:
                 await asyncio.sleep(0)
             else:
                 with context.long_wait:
                     await wait_for_event(is_woken, until)
+
+    def _read(self, watcher: KeyspaceWatcher, account: LongWait) -> tuple[bytes, int]:
+        """Return the next events, serialized, and the revision up to which they are complete."""
+        if account.is_room_scarce() and watcher.is_before_large_revision():
+            if not account.grow_response(limits.BATCH_RESPONSE_SIZE_BYTES_MAX):
+                raise no_room()  # `KvService` repeats the request when there is room.
+        budget = Budget()
+        batch = watcher.read(budget)
+        events = b"" if batch is None else batch.data()
+        work = int(ITERATION_BUDGET_US - budget.left_us) + copy_cost(len(events))
+        if work >= SMALL_READ_WORK:
+            self.work_queue.charge(work)
+        return events, watcher.revision
 
 
 def _add_keys(keys: list[bytes], attached: Iterator[bytes], keyspace: Keyspace) -> bytes | None:

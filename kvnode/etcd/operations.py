@@ -339,7 +339,7 @@ class _Run:
 class LargeReads:
     """Gives one slice per loop iteration to the reads that need several, in turn.
 
-    While their responses exceed the memory limit together, only the largest read continues.
+    While their responses exceed a memory limit together, only the largest read continues.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -374,7 +374,11 @@ class LargeReads:
         queue = self._queue
         read = queue[0]
         reads = [*queue, *self._held]
-        if sum([each.size_bytes for each in reads]) > limits.KEYSPACE_RESPONSES_SIZE_BYTES_MAX:
+        sizes = [each.size_bytes for each in reads]
+        total = sum(sizes)
+        if total > min(
+            limits.KEYSPACE_RESPONSES_SIZE_BYTES_MAX, max(sizes) + limits.RESPONSES_SIZE_BYTES_MAX
+        ):
             read = max(reads, key=_size_of)
             if read in self._held:
                 return

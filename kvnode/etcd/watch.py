@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Iterator
+from functools import partial
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -45,6 +46,7 @@ from kvnode.etcd.remote_watcher import RemoteWatcher
 from kvnode.etcd.session import Session
 from kvnode.etcd.watcher import Changes, KeyspaceWatcher, filter_of
 from kvnode.grpc_status import CODES
+from kvnode.runtime.response_memory import StreamClaim
 from kvnode.runtime.waiters import resolve
 from kvnode.shard.keyspace.history import ACTIVE, Keyspace, state_error
 from kvnode.shard.keyspace.requests import NO_END
@@ -77,9 +79,10 @@ async def watch(session: Session, requests: AsyncIterator[bytes]) -> AsyncIterat
                 responses = await stream.responses()
             if not responses:
                 raise stream.error or NoLeader("the stream was closed")
-            for response in responses:
+            responses.reverse()
+            while responses:  # The stream must not keep a response that it has sent.
                 call.check_if_outdated()
-                yield response
+                yield responses.pop()
     except KvnodeError as error:
         raise session.stream_ending(error) from None
     finally:
@@ -127,6 +130,9 @@ class WatchStream:
         self._manager = session.backend.watches
         self._shard = self._backend.shard_map.shard_of(prefix_of(self._backend.keyspace))
         self.user = call.caller.user
+        self._claim = StreamClaim(
+            self._manager.responses, self.user, session.address, partial(self._manager.on_ready, self)
+        )
         self.error: KvnodeError | None = None
         self._is_closed = False
         self._watches: dict[int, Watch] = {}
@@ -289,6 +295,7 @@ class WatchStream:
         if self._progress_timer is not None:
             self._progress_timer.cancel()
         self._manager.streams.pop(self, None)
+        self._claim.close()
         self._maybe_schedule()
 
     # ---- progress ------------------------------------------------------------------------------------------
@@ -343,6 +350,7 @@ class WatchStream:
 
     def responses(self) -> asyncio.Future[list[bytes]]:
         """Return a future for the next serialized responses. An empty list means that the stream ended."""
+        self._claim.set(0)
         self._waiter = self._backend.loop.create_future()
         self._maybe_schedule()
         return self._waiter
@@ -358,7 +366,7 @@ class WatchStream:
 
     def serve(self, budget: Budget) -> None:
         """Deliver one batch from each queued watch, as far as the budget allows."""
-        if self._waiter is None:
+        if self._waiter is None or not self._claim.may_produce():
             return
         if (replica := self._manager.replicas.get(self._shard)) is not None:
             self._header.raft_term = max(self._header.raft_term, replica.raft.term)
@@ -370,6 +378,7 @@ class WatchStream:
             budget.left_us -= VISIT_US
             size_bytes += self._serve_watch(watch, budget)
         self._maybe_report_progress()
+        self._claim.on_produced(self._replies)
         if self._replies or self._is_closed:
             resolve(self._waiter, self._replies)
             self._waiter = None

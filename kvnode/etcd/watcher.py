@@ -130,6 +130,13 @@ class KeyspaceWatcher:
         """True if `read` has work to do now, or once its rows are loaded."""
         return self.is_readable or self._watchers.is_waiting_for_disk(self)
 
+    def is_before_large_revision(self) -> bool:
+        """Return True if the next revision has so many changes that reading it is expensive."""
+        keyspace = self._current_keyspace()
+        if self._replica.installing or self.revision >= keyspace.info.revision:
+            return False
+        return keyspace.change(self.revision + 1, EXAMINED_PER_BATCH_MAX) is not None
+
     def read(self, budget: Budget) -> Changes | None:
         """Return the next events, or None if none are ready. Raise `KvnodeError` if the watch must end."""
         keyspace = self._current_keyspace()

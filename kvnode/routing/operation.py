@@ -129,6 +129,8 @@ class Operation(Expiring):
         """True if the client cannot retry, so that the operation also waits out this node's own troubles."""
         self.retries: Retries | None = None
         """The failed attempts, if there are any."""
+        self.has_large_token = False
+        """True if building the response is expensive because of the request's session token."""
         self._has_prefetched = False
         self._has_looked_up = False
 
@@ -223,7 +225,20 @@ class Operation(Expiring):
 
     def defer(self, kind: str, then: Callable[[Any], None] | None = None) -> None:
         """Wait in the `WorkQueue` behind the user's requests of this kind. Then call `then` or `advance`."""
+        if self.has_large_token:
+            kind = "large token"  # Cheap requests of the same kind must not wait behind this one.
         self.services.work_queue.defer(self.context.user, kind, partial(self._on_work_turn, then))
+
+    def defers_response(self, then: Callable[[Any], None], result: Any) -> bool:
+        """Return False if the response may be built now. Otherwise call `then(result)` in a later turn.
+
+        One commit may complete many writes. They have taken effect, so this wait ignores the deadline.
+        """
+        work_queue = self.services.work_queue
+        if work_queue.has_room:
+            return False
+        work_queue.defer(self.context.user, "response", partial(self.resume, then, result))
+        return True
 
     def _on_work_turn(self, then: Callable[[Any], None] | None) -> None:
         if self.services.driver.time() < max(self.deadline, self.context.caller_deadline):

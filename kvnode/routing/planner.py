@@ -99,7 +99,7 @@ class Read:
         self.seen: SessionPosition | None = None
         """For a session read, the session's position in the shard."""
         if consistency == SESSION and len(token):
-            self.seen = session.position(session.decode(token), shard)
+            self.seen = session.parsed(token).positions.get(shard)
         self.has_waited_for_session = False
         self.replica: Replica | None = None
         """The replica that has applied `index`, or None if no replica is known to be recent enough."""

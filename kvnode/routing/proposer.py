@@ -89,7 +89,7 @@ class Proposer:
             Unavailable: Another cluster may have the same id. See `membership.split_restore`.
         """
         self.check_no_split_restore()
-        if len(token) and session.is_of_other_generation(session.decode(token), self._map):
+        if len(token) and session.parsed(token).is_of_other_generation(self._map):
             raise session.session_lost()
 
     def stopping_error(self) -> Unavailable:
@@ -232,7 +232,7 @@ class Proposer:
         else:
             is_first = self._frees(replica, key) and not replica.pending_writes.held_at_key(key)
             self._check_space(replica, Growth.FREES if is_first else Growth.RESIDUE, len(key))
-        seen = session.position(session.decode(session_token), replica.shard) if session_token else None
+        seen = session.parsed(session_token).positions.get(replica.shard) if session_token else None
         # The session token is untrusted input, so clamp its timestamp to now + the maximum clock skew.
         above = min(seen.hlc, self._clock() + (limits.CLOCK_SKEW_MS_MAX << 16)) if seen else 0
         timeline.enter(WAL_QUEUE)
@@ -324,13 +324,23 @@ def _kept_bytes(replica: Replica, command: Command) -> int:
     return size_bytes
 
 
+def _verify_sequences(replica: Replica, keys: list[bytes]) -> None:
+    sequences = replica.machine.sequences
+    budget = sequences.budget()
+    try:
+        for key in keys:
+            sequences.next_number(key, replica.applied + 1, budget)
+    except InvalidRequest:
+        return  # Only the state machine may refuse the request, because an earlier attempt may have a result.
+
+
 def _verify_rows(replica: Replica, command: Command) -> None:
     """Read the command's rows, so that a corrupt one raises `CorruptRow` before the proposal."""
     machine = replica.machine
     if command.put is not None:
         machine.version(command.put.key)
         if command.put.sequential:
-            machine.sequences.next_number(command.put.key, replica.applied + 1)
+            _verify_sequences(replica, [command.put.key])
     elif command.delete is not None:
         machine.version(command.delete.key)
     elif command.delete_prefix is not None:
@@ -338,9 +348,8 @@ def _verify_rows(replica: Replica, command: Command) -> None:
     elif command.keyspace is not None:
         keyspace_commands.verify_rows(machine, command.keyspace)
     elif (part := part_of(command)) is not None:
-        for operation in part.then + part.otherwise:
-            if operation.put is not None and operation.put.sequential:
-                machine.sequences.next_number(operation.put.key, replica.applied + 1)
+        puts = [operation.put for operation in part.then + part.otherwise]
+        _verify_sequences(replica, [put.key for put in puts if put is not None and put.sequential])
         locks = locks_of(part)
         budget = Budget(machine.meter, limits.ENTRY_WORK_MAX)
         for key in locks.writes + locks.reads:

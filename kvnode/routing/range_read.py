@@ -13,6 +13,7 @@ from kvcommon.hashing import shards_of_prefix
 from kvnode.codec.messages import RangeRequest, RangeResponse, Served
 from kvnode.observability.stages import REPLY, SHARD_READS
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
+from kvnode.routing import session
 from kvnode.routing.operation import Callback, Operation, Services
 from kvnode.routing.planner import Forward, Read, Serve, WaitForLeader
 from kvnode.routing.range_page import COUNT_STEP_KEYS, Page, count_keys, read_page, rows_of_page
@@ -209,13 +210,17 @@ class RangeRead(Operation):
         request = self._request
         tentative = request.consistency in (EVENTUAL, SESSION)
         served: list[Served] = []
+        # A large token would be repeated for each shard, so only the last shard's token covers it.
+        is_large = session.work_of(request.session) > 0
+        token = b"" if is_large else request.session
         for replica in local:
             writes = replica.pending_writes.positions() if tentative else None
-            served.append(
-                self.services.responses.served(replica, request.consistency, request.session, None, writes)
-            )
+            served.append(self.services.responses.served(replica, request.consistency, token, None, writes))
         for response in self._remote():
             served.extend(response.served)
+        if is_large and served:
+            self.services.work_queue.charge(session.work_of(request.session))
+            served[-1].session = session.merge([request.session, served[-1].session])
         return served
 
 
@@ -322,6 +327,8 @@ def _covered_by(page: Page, wanted: Interval, reverse: bool) -> Interval:
 def _for_shard(request: RangeRequest, shard: Shard) -> bytes:
     """Return the serialized request, limited to one shard."""
     part = RangeRequest.decode(request.encode())
+    if session.work_of(request.session):
+        part.session = session.part_for(request.session, shard)
     part.shard = shard
     return part.encode()
 

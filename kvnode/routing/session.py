@@ -8,15 +8,60 @@ cluster rejects older tokens.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
 from kvnode import limits
 from kvnode.codec.messages import OriginPosition, SessionPosition, SessionToken
+from kvnode.codec.protobuf import UNLIMITED, TooManyParts
 from kvnode.errors import InvalidRequest, SessionLost
 from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.replica import Replica
 from kvnode.types import Hlc, Index, Origin, Shard
+
+LARGE_TOKEN_SIZE_BYTES: Final = 512
+"""The work on a token of at least this size is charged to the meter (invariant 15)."""
+_PART_SIZE_BYTES_MIN: Final = 6
+_PARTS_FREE: Final = 32
+"""On average, the positions and origins of a real token are larger. Tiny ones would only cost time."""
+
+
+def work_of(token: bytes) -> int:
+    """Return the work of parsing a token and encoding its successor."""
+    size_bytes = min(len(token), limits.SESSION_TOKEN_SIZE_BYTES_MAX)
+    return 0 if size_bytes < LARGE_TOKEN_SIZE_BYTES else size_bytes >> 2
+
+
+class ParsedToken:
+    """A valid token with one merged position for each shard. It is shared, so treat it as immutable."""
+
+    def __init__(self, token: bytes) -> None:
+        self.token = token
+        self._decoded = decode(token)
+        self.positions = _by_shard(self._decoded)
+
+    def is_of_other_generation(self, shard_map: ShardMap) -> bool:
+        """Return True if any position is from another generation."""
+        return is_of_other_generation(self._decoded, shard_map)
+
+
+_last_parsed: Final[list[ParsedToken]] = []
+
+
+def parsed(token: bytes) -> ParsedToken:
+    """Return the result of `decode` by shard. The consecutive steps of a request share one result."""
+    if not _last_parsed or _last_parsed[0].token != token:
+        latest = ParsedToken(token)
+        _last_parsed.clear()
+        _last_parsed.append(latest)
+    return _last_parsed[0]
+
+
+def part_for(token: bytes, shard: Shard) -> bytes:
+    """Return a token with only the session's position in one shard."""
+    seen = parsed(token).positions.get(shard)
+    return b"" if seen is None else SessionToken(positions=[seen]).encode()
 
 
 def decode(token: bytes) -> SessionToken:
@@ -30,13 +75,13 @@ def decode(token: bytes) -> SessionToken:
             f"the token has {len(token)} bytes, but the limit is {limits.SESSION_TOKEN_SIZE_BYTES_MAX}; "
             "start a new session",
         )
-    return _parse(token)
+    return _parse(token, _PARTS_FREE + len(token) // _PART_SIZE_BYTES_MIN)
 
 
-def _parse(token: bytes) -> SessionToken:
+def _parse(token: bytes, parts_max: int) -> SessionToken:
     try:
-        return SessionToken.decode(token)
-    except DecodeError as error:
+        return SessionToken.decode(token, parts_max)
+    except (DecodeError, TooManyParts) as error:
         raise InvalidRequest("session", "not a valid session token; start a new session") from error
 
 
@@ -133,7 +178,8 @@ def advance(
     """
     if not token:
         return _encode(replica, generation, revision, writes, hlc)
-    known = _by_shard(decode(token))
+    replica.machine.meter.total += work_of(token)
+    known = parsed(token).positions.copy()
     seen = known.pop(replica.shard, None) or SessionPosition()
     needed = {Origin(o.node, o.incarnation): o.sequence for o in seen.origins}
     for origin, sequence in (writes or {}).items():
@@ -144,7 +190,7 @@ def advance(
 
 def merge(tokens: Iterable[bytes]) -> bytes:
     """Merge tokens into one token that has one position for each shard."""
-    combined = _parse(b"".join(tokens))
+    combined = _parse(b"".join(tokens), UNLIMITED)
     return SessionToken(positions=list(_by_shard(combined).values())).encode()
 
 

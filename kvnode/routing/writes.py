@@ -119,7 +119,7 @@ class StrongWrite(Operation):
         """Respond, unless the entry has found a key locked."""
         if type(result) is Locked:
             self.advance()
-        else:
+        elif not (self.has_large_token and self.defers_response(partial(self.on_result, replica), result)):
             self.finish(self.response(replica, result).encode())
 
     def fail(self, error: KvnodeError) -> None:
@@ -382,6 +382,8 @@ class EventualWrite(Operation):
             self.wait(until_held, partial(self._respond, replica, write))
 
     def _respond(self, replica: Replica, write: Write, acks: int) -> None:
+        if self.has_large_token and self.defers_response(partial(self._respond, replica, write), acks):
+            return
         responses = self.services.responses
         request = self._request
         name = responses.operation_id(replica, write.sequence)

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from kvnode.errors import KvnodeError
 from kvnode.observability.rpc import Headers, Trailers
+from kvnode.runtime.response_memory import Claim
 from kvnode.types import Seconds
 
 
@@ -53,6 +54,13 @@ class Call:
     def send_error(self, error: KvnodeError, trailers: Trailers) -> None:
         """Pass the error to the transport."""
         raise NotImplementedError
+
+    def release_when_sent(self, claim: Claim) -> None:
+        """Release the room of the response that was just passed to `respond`, once the transport has sent it.
+
+        A transport that cannot tell when that is releases it at once.
+        """
+        claim.release()
 
     def reject(self, error: KvnodeError, encoded: bytes, should_shed: Callable[[Seconds], bool]) -> None:
         """Fail the call because the node is overloaded.

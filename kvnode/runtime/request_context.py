@@ -43,6 +43,14 @@ class LongWait:
     def hold(self, size_bytes: int) -> None:
         """Count bytes that the request retains. Raise `Overloaded` if it is parked and they do not fit."""
 
+    def is_room_scarce(self) -> bool:
+        """Return True if a large response may not find room, so that it is worth asking before the read."""
+        return False
+
+    def grow_response(self, size_bytes: int) -> bool:
+        """Count the size of the unfinished response. Return False if the node has no room for it."""
+        return True
+
 
 UNACCOUNTED: Final = LongWait()
 

@@ -8,9 +8,13 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from functools import partial
+from typing import TypeVar
 
 from kvnode import limits
 from kvnode.shard.budget import WorkMeter
+
+T = TypeVar("T")
 
 
 class WorkQueue:
@@ -33,6 +37,10 @@ class WorkQueue:
         """True if a request may read rows now."""
         return self._meter.total - self._start < limits.REQUESTS_WORK_MAX
 
+    def charge(self, work: int) -> None:
+        """Count work that reads no rows, such as parsing or encoding."""
+        self._meter.total += work
+
     def defer(self, user: str, kind: str, resume: Callable[[], None]) -> None:
         """Call `resume` in a later iteration, at a moment when `has_room` is true."""
         self._queues.setdefault((user, kind), deque()).append(resume)
@@ -49,6 +57,18 @@ class WorkQueue:
 
         self.defer(user, kind, grant)
         return turn
+
+    def run(self, user: str, kind: str, job: Callable[[], T]) -> asyncio.Future[T]:
+        """Return a future for the outcome of `job`, which runs as soon as `has_room` is true.
+
+        This is for work whose size is not known in advance.
+        """
+        outcome: asyncio.Future[T] = self._loop.create_future()
+        if self.has_room:
+            outcome.set_result(job())
+        else:
+            self.defer(user, kind, partial(_complete, outcome, job))
+        return outcome
 
     def _schedule(self) -> None:
         if self._queues and not self._is_scheduled:
@@ -67,3 +87,11 @@ class WorkQueue:
             resume()
             self._meter.total += 1
         self._schedule()
+
+
+def _complete(outcome: asyncio.Future[T], job: Callable[[], T]) -> None:
+    try:
+        if not outcome.done():
+            outcome.set_result(job())
+    except Exception as error:
+        outcome.set_exception(error)

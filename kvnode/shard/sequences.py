@@ -12,10 +12,12 @@ entries.
 from __future__ import annotations
 
 import re
-from itertools import islice
 from typing import Final
 
+from kvcommon.key_text import quote_key
 from kvnode.codec.messages import TransactionPart
+from kvnode.errors import InvalidRequest
+from kvnode.shard.budget import Budget, WorkMeter, read_cost
 from kvnode.shard.placement import Table
 from kvnode.shard.row_layout import DATA
 from kvnode.types import Index
@@ -26,8 +28,10 @@ REACHABLE_NUMBER_MAX: Final = (1 << 56) - 1
 
 Raising the offset to such a number could exhaust the number space.
 """
-SCAN_ROWS_MAX: Final = 1_000
-"""Bounds the search for the newest name where other keys share the prefix."""
+SCAN_WORK_MAX: Final = 2_000
+"""Bounds one put's search for the newest name where other keys share the prefix."""
+SEARCH_WORK_MAX: Final = 20_000
+"""Bounds the searches of all sequential puts in one entry (invariant 15)."""
 _SUFFIX: Final = re.compile(rb"[0-9a-f]{16}")
 _NUMBER_MAX: Final = (1 << 64) - 1
 
@@ -40,29 +44,54 @@ def sequential_key(key: bytes, number: int) -> bytes:
 class Sequences:
     """The sequence numbers of one shard."""
 
-    def __init__(self, table: Table) -> None:
+    def __init__(self, table: Table, meter: WorkMeter) -> None:
         self._table = table
+        self._meter = meter
         self.offset = int.from_bytes(table.get(OFFSET_ROW) or b"", "big")
 
-    def next_number(self, key: bytes, revision: Index) -> int:
-        """Return the number that a sequential put of `key` gets at `revision`. May raise `CorruptRow`."""
+    def budget(self) -> Budget:
+        """Return the budget for the searches of one entry."""
+        return Budget(self._meter, SEARCH_WORK_MAX)
+
+    def next_number(self, key: bytes, revision: Index, budget: Budget) -> int:
+        """Return the number that a sequential put of `key` gets at `revision`.
+
+        The first lookup is part of the cost of the write, so only further rows and large values are charged.
+
+        Raises:
+            InvalidRequest: The search has exceeded the budget.
+            CorruptRow: A row under the prefix is corrupt.
+        """
         prefix = DATA + key
         number = revision + self.offset
         if number <= REACHABLE_NUMBER_MAX:
             newer = self._table.scan(
                 sequential_key(prefix, REACHABLE_NUMBER_MAX), sequential_key(prefix, number) + b"\0"
             )
-            for row_key, _ in islice(newer, SCAN_ROWS_MAX):
+            scan = Budget(self._meter, SCAN_WORK_MAX)
+            for row_key, row in newer:
                 if _SUFFIX.fullmatch(row_key, len(prefix)):
                     number = _NUMBER_MAX - int(row_key[len(prefix) :], 16) + 1
+                    self._meter.total += read_cost(row_key, len(row)) - 1
                     break
-        while self._table.get(sequential_key(prefix, number)) is not None:
+                self._meter.total += read_cost(row_key, len(row))
+                if scan.left <= 0:
+                    break
+        while budget.left >= 0:
+            taken = self._table.get(sequential_key(prefix, number))
+            if taken is None:
+                return number
+            self._meter.total += read_cost(key, len(taken))
             number += 1
-        return number
+        raise InvalidRequest(
+            "sequential",
+            f"finding a free name under {quote_key(key)} is too much work, because many other keys start "
+            "with that prefix and 'ff'; nothing was written. Use a prefix that has only sequential keys",
+        )
 
-    def allocate(self, key: bytes, revision: Index) -> bytes:
+    def allocate(self, key: bytes, revision: Index, budget: Budget) -> bytes:
         """Return the full name for a sequential put of `key` at `revision`, raising the offset if needed."""
-        number = self.next_number(key, revision)
+        number = self.next_number(key, revision, budget)
         self.raise_offset(number - revision)
         return sequential_key(key, number)
 
@@ -73,7 +102,8 @@ class Sequences:
             self._table.put(OFFSET_ROW, offset.to_bytes(8, "big"))
 
     def allocate_all(self, part: TransactionPart, revision: Index) -> None:
-        """Replace the keys of the part's sequential puts by their full names."""
+        """Replace the keys of the part's sequential puts by their full names, or raise as `next_number`."""
+        budget = self.budget()
         for operation in part.then + part.otherwise:
             if operation.put is not None and operation.put.sequential:
-                operation.put.key = self.allocate(operation.put.key, revision)
+                operation.put.key = self.allocate(operation.put.key, revision, budget)

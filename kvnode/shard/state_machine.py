@@ -188,7 +188,7 @@ class StateMachine:
         allowance = self.table.get(ALLOWANCE)
         self.space = SpaceAllowance(_U64.unpack(allowance)[0] if allowance else 0)
         self.keyspaces = Keyspaces(self.table, self.meter, self.space)
-        self.sequences = Sequences(self.table)
+        self.sequences = Sequences(self.table, self.meter)
         self.superseded: OrderedDict[tuple[Origin, int], SupersededRecord] = OrderedDict()
         self.recent_eventual: deque[tuple[Origin, int, Index, bytes]] = deque()
         """The origin, sequence number, revision and key of recently applied eventual writes.
@@ -588,7 +588,12 @@ class StateMachine:
     # ---- strong writes -------------------------------------------------------------------------------------
 
     def _on_put(self, index: Index, now: Hlc, put: PutCommand) -> WriteResult | KvnodeError | Locked:
-        key = self.sequences.allocate(put.key, index) if put.sequential else put.key
+        key = put.key
+        if put.sequential:
+            try:
+                key = self.sequences.allocate(key, index, self.sequences.budget())
+            except InvalidRequest as error:
+                return error
         result = self._put_or_delete_key(
             index, now, key, put.value, put.if_revision, put.ttl_ms, put.lease, put.keep_ttl
         )
@@ -722,7 +727,10 @@ class StateMachine:
 
     def _on_transact(self, index: Index, now: Hlc, part: TransactionPart) -> TxnResult | Locked | KvnodeError:
         """Execute a single-shard transaction."""
-        self.sequences.allocate_all(part, index)
+        try:
+            self.sequences.allocate_all(part, index)
+        except InvalidRequest as refusal:
+            return refusal
         if self.transactions.locks and (locked := self._locked(locks_of(part))) is not None:
             return locked
         reads = ReadSet(self)

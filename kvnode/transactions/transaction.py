@@ -88,7 +88,8 @@ class Transaction(Operation):
         if response is None:
             self._is_lock_free = False
             self.advance()
-        else:
+        elif not (self.has_large_token and self.defers_response(self._on_response, response)):
+            self.services.work_queue.charge(session.work_of(self._request.session))
             self.finish(
                 response if isinstance(response, bytes) else _complete(self._request, response).encode()
             )

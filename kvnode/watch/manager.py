@@ -24,6 +24,7 @@ from kvnode.errors import KvnodeError, Unavailable
 from kvnode.observability.outcomes import outcome_of
 from kvnode.observability.recorder import Recorder
 from kvnode.peer.transport import Transport
+from kvnode.routing import session
 from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.routing.proposer import Proposer
 from kvnode.routing.shard_map import ShardMap
@@ -31,7 +32,9 @@ from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.prefetch import Prefetcher
 from kvnode.runtime.request_context import RequestContext
+from kvnode.runtime.response_memory import ResponseMemory
 from kvnode.runtime.tasks import BackgroundTasks
+from kvnode.runtime.work_queue import WorkQueue
 from kvnode.shard.event_buffer import last_complete_index
 from kvnode.shard.replica import Replica
 from kvnode.types import Index, NodeName, Seconds, Shard
@@ -80,11 +83,14 @@ class WatchManager(Subsystem):
     rng: random.Random
     on_traced: Callable[[Shard, str, float, int], None]
     prefetcher: Prefetcher
+    work_queue: WorkQueue
 
     def __post_init__(self) -> None:
         self.loop = self.driver.loop
         self.clock = self.driver.times.clock
         self.streams: dict[ScheduledStream, None] = {}
+        self.responses = ResponseMemory(self.loop, is_capped=False)
+        """The responses that the streams' clients have not read yet."""
         self.count = 0
         """The number of open subscriptions."""
         self.events_sent = 0
@@ -106,9 +112,9 @@ class WatchManager(Subsystem):
         )
         self._feeds = WatchMultiplexer(self.transport.watch, self._other_replicas, self.loop.time, self.rng)
 
-    def stream(self, user: str = "") -> Stream:
+    def stream(self, user: str = "", connection: str = "") -> Stream:
         """Create the stream for a `Watch` call. Raise `Unavailable` if this node is not serving."""
-        stream = Stream(self, user)
+        stream = Stream(self, user, connection)
         self.add_stream(stream)
         return stream
 
@@ -141,6 +147,11 @@ class WatchManager(Subsystem):
             shards = shards_of_prefix(request.prefix, self.shard_map.shards)
         self.check_limits(len(shards), request.ByteSize(), user)
         return shards
+
+    async def wait_to_parse(self, request: kv_pb2.WatchRequest, user: str) -> None:
+        """Wait for a turn in the work queue if the request has large tokens."""
+        if work := session.work_of(request.session) + session.work_of(request.resume):
+            await self.work_queue.reserve(user, "session token", work)
 
     def check_limits(self, count: int, size_bytes: int, user: str) -> None:
         """Raise `Overloaded` unless `count` more shard watches with requests of this size fit."""
@@ -203,8 +214,9 @@ class WatchManager(Subsystem):
             _abort_stream(subscription.stream, error)
 
     async def _reader(self, subscription: Subscription) -> Reader:
-        group = self.watcher_group(subscription.shard)
         request = subscription.request
+        await self.wait_to_parse(request, subscription.stream.user)
+        group = self.watcher_group(subscription.shard)
         if group is None:
             if request.direct:
                 raise no_replica_error(self.me, subscription.shard)

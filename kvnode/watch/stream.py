@@ -10,11 +10,13 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import OrderedDict
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from kvapi.v1 import kv_pb2
 from kvnode.errors import KvnodeError, StaleShardMap
 from kvnode.grpc_status import to_operation_error
+from kvnode.runtime.response_memory import StreamClaim
 from kvnode.runtime.waiters import resolve
 from kvnode.types import Shard
 from kvnode.watch.event_batch import RESPONSE_US, VISIT_US, Budget, EventBatch, Reader
@@ -58,7 +60,8 @@ class Subscription:
 class Stream:
     """The state of one `Watch` call. Requests go to `begin`, `grant` and `end`, and `responses` drains it."""
 
-    def __init__(self, manager: WatchManager, user: str) -> None:
+    def __init__(self, manager: WatchManager, user: str, connection: str) -> None:
+        self._claim = StreamClaim(manager.responses, user, connection, partial(manager.on_ready, self))
         self._manager = manager
         self.user = user
         self.running: dict[int, dict[Shard, Subscription]] = {}
@@ -138,12 +141,14 @@ class Stream:
             self.end(watch_id)
         self.error = error
         self._manager.streams.pop(self, None)
+        self._claim.close()
         self.half_close()
 
     # ---- responses -----------------------------------------------------------------------------------------
 
     def responses(self) -> asyncio.Future[list[bytes]]:
         """Return a future for the next serialized responses. An empty list means that the stream ended."""
+        self._claim.set(0)
         self._waiter = self._manager.loop.create_future()
         self._waiting_since = self._manager.clock()
         self._maybe_schedule()
@@ -173,7 +178,7 @@ class Stream:
 
     def serve(self, budget: Budget) -> None:
         """Deliver one batch from each queued subscription, as far as the budget allows."""
-        if self._waiter is None:
+        if self._waiter is None or not (self._is_finished or self._claim.may_produce()):
             return
         headers: dict[tuple[EventBatch, object], kv_pb2.WatchResponse] = {}
         requeue: list[Subscription] = []
@@ -202,6 +207,7 @@ class Stream:
             *(batch.data + header.SerializeToString() for (batch, _), header in headers.items()),
             *self._error_responses,
         ]
+        self._claim.on_produced(responses)
         if responses or self._is_finished:
             resolve(self._waiter, responses)
             self._waiter = None

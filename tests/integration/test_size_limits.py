@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Iterator
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,8 @@ from tests.support import harness
 from tests.support.cluster import start_cluster
 from tests.support.restored import create_replacement_cluster, read_all, restore
 from tests.support.secured import kvctl
+from tests.wire import frames as h2
+from tests.wire import raw
 
 SHARDS = 2
 SETTINGS = {**harness.SMALL_STORAGE, **harness.EARLY_SNAPSHOTS}
@@ -146,3 +149,21 @@ async def test_rows_survive_snapshot_restart_backup_and_export(tmp_path: Path) -
             assert await kv.delete_prefix("{") == 2
             kvctl(new, "import", exported)
             assert {item.key: item.value async for item in kv.range(prefix="{")} == large
+
+
+@pytest.mark.any_transport
+async def test_unread_responses_on_many_connections_are_cancelled(
+    cluster: Playground, client: kvclient.AsyncClient
+) -> None:
+    """Only kvwire tells the node when a response has been sent. Its other clients are still served."""
+    await client.put("unread", largest(0))
+    batch = kv_pb2.BatchRequest(operations=[{"get": {"key": b"unread"}}] * 5).SerializeToString()
+    async with AsyncExitStack() as stack:
+        peers = [await stack.enter_async_context(raw.connect(cluster.endpoints[0])) for _ in range(10)]
+        for peer in peers:
+            peer.refills = False
+            await peer.send(h2.request(1, "/kvapi.v1.KV/Batch"), h2.data(1, h2.message(batch), end=True))
+            await peer.take(h2.HEADERS, 1)
+        await peers[0].take(h2.RST_STREAM, 1)
+        async with harness.connect_node(cluster.endpoints[0]) as node:
+            assert (await node.kv.Get(kv_pb2.GetRequest(key=b"unread"), timeout=30)).value == largest(0)

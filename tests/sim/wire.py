@@ -187,6 +187,7 @@ class InlineCall:
         self.head = SimpleNamespace(metadata=call.metadata)
         self.protocol = SimpleNamespace(peer=peer, auth_context={})
         self.task = None
+        self.is_blocked = False
         self.connection = SimpleNamespace(received_at=network._loop.now)
         self.deadline = None if call.timeout == math.inf else network._loop.time() + call.timeout
         """The deadline on the node's clock."""

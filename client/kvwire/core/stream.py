@@ -293,6 +293,11 @@ class Stream(Generic[AnyConnection]):
         """True if data is queued because of flow control or backpressure."""
         return self._unsent is not None
 
+    @property
+    def unsent_bytes(self) -> int:
+        """The size of the queued data."""
+        return 0 if self._unsent is None else sum([len(part) for part in self._unsent])
+
     def send(self, message: bytes, compressed: int = 0, ends: bool = False) -> bool:
         """Send a message, and end the stream if `ends` is set.
 

@@ -329,6 +329,13 @@ class ServerCall(Stream["ServerConnection"]):
         # The client's deadline expires too, so it may send a reset.
         self.connection.rate_limits.expect_late(0)
 
+    def discard_response(self) -> None:
+        """Reset the stream to free its queued data. The client sees RESOURCE_EXHAUSTED."""
+        if not self.is_closed:
+            self.connection.put(frames.rst_stream(self.id, frames.ENHANCE_YOUR_CALM))
+            self.connection.rate_limits.expect_late(0)
+            self.on_reset(frames.ENHANCE_YOUR_CALM, "the client does not read the response")
+
     def shut_down(self, details: str) -> None:
         """Cancel the call with UNAVAILABLE because the server's grace period has ended."""
         self.is_cancelled = True

@@ -69,5 +69,6 @@ async def _respond(call: ServerCall, outcome: Any) -> None:
     try:
         async for response in outcome:
             await write_response(call, response)
+            del response  # The next response may be hours away.
     finally:
         await outcome.aclose()

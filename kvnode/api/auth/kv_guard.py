@@ -24,6 +24,7 @@ from kvnode.grpc_status import to_operation_error
 from kvnode.observability.outcomes import outcome_of
 from kvnode.observability.rpc import Trailers
 from kvnode.runtime.call import Call
+from kvnode.runtime.response_memory import Claim
 from kvnode.security.authenticator import Authenticator
 from kvnode.security.principal import ANONYMOUS, Principal
 
@@ -161,6 +162,10 @@ class _AuthorizedCall(Call):
         """Pass the error on, which is checked too, because it may disclose a revision or a value."""
         self._close(outcome_of(error)[1])
         self._call.fail(error, trailers)
+
+    def release_when_sent(self, claim: Claim) -> None:
+        """Leave the claim to the transport."""
+        self._call.release_when_sent(claim)
 
     def _check_outcome(self, outcome: bytes | KvnodeError) -> bytes | KvnodeError:
         """Return the outcome if the caller may still see it, and otherwise the error to send."""

@@ -285,7 +285,7 @@ def check_session(token: bytes) -> None:
     """Check that a session token, if there is one, is well-formed."""
     if len(token):
         # Decode it now. When the response's token is built, a write has already taken effect.
-        session.decode(token)
+        session.parsed(token)
 
 
 def check_request_id(name: RequestId | None) -> None:

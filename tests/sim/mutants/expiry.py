@@ -37,7 +37,7 @@ MUTANTS = (
         "ticket-named-by-session",
         "The name of a lock key is reused (etcd issue 22082).",
         "kvnode.shard.sequences",
-        "        number = self.next_number(key, revision)\n"
+        "        number = self.next_number(key, revision, budget)\n"
         "        self.raise_offset(number - revision)\n"
         "        return sequential_key(key, number)\n",
         "        return sequential_key(key, revision % 16)\n",

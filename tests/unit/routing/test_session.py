@@ -127,6 +127,11 @@ def test_malformed_token_is_rejected(token: bytes) -> None:
     assert error.value.field == "session"
 
 
+def test_token_of_empty_positions_is_rejected() -> None:
+    with pytest.raises(InvalidRequest, match="not a valid session token"):
+        session.decode(b"\x0a\x00" * 1_000)
+
+
 def test_tokens_with_many_shards_are_processed_in_linear_time(replica: Replica) -> None:
     """A 64 KiB token from a client must not block the event loop for seconds."""
 

@@ -50,12 +50,13 @@ class Caller:
         authenticator = Authenticator(node.config.security, Audit(node.loop, node.loop.time), node.loop.time)
         authenticator.has_current_rules = True
         self._backend = build_etcd_backend(node, authenticator, keyspace, f"{node_name}:2379")
+        self.address = "ipv4:127.0.0.1:1"
         self.timeout: float | None = None
         """The deadline that the node is given for each call, in seconds. The caller does not enforce it."""
 
     def _session(self, name: str, metadata: Any = ()) -> Session:
         deadline = self.timeout and self._group.run(self._backend.loop.time) + self.timeout
-        return Session(self._backend, name.lower(), {}, metadata, "ipv4:127.0.0.1:1", deadline)
+        return Session(self._backend, name.lower(), {}, metadata, self.address, deadline)
 
     async def _on_node(self, work: Coroutine[Any, Any, _T]) -> _T:
         try:
@@ -73,6 +74,10 @@ class Caller:
         """Send a request that needs the role admin, as kvctl does."""
         request = KeyspaceRequest(keyspace=self._backend.keyspace, **fields).SerializeToString()
         await self._on_node(self._session("change").send(request, _CHANGE))
+
+    async def request(self, request: KeyspaceRequest) -> Any:
+        """Send a request that etcd's API does not have, and return the `KeyspaceResponse`."""
+        return await self._on_node(self._session("request").call(request))
 
     async def put(self, key: bytes, value: bytes = b"v", **fields: Any) -> int:
         """Write a key, and return the new revision."""

@@ -13,6 +13,7 @@ from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, Put
 from kvcommon.hashing import shard_of
 from kvnode import limits
+from kvnode.codec.messages import KeyspaceChanges, KeyspaceRequest
 from kvnode.etcd import encoding, handlers
 from kvnode.runtime import flusher
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
@@ -125,3 +126,55 @@ async def test_long_lists_of_leases_and_their_keys_take_turns(
     monkeypatch.setattr(limits, "KEYSPACE_LEASE_KEYS_LISTED_MAX", 9)
     with pytest.raises(EtcdError, match="more than 9 keys"):
         await etcd.call("LeaseTimeToLive", ID=1, keys=True)
+
+
+async def iterations_with_work(cluster: SimulatedCluster, calls: Awaitable[Any]) -> int:
+    """Return the number of iterations in which n1 has used up its budget for waiting requests."""
+    queue = cluster.node("n1").kv.services.work_queue
+    resume_next = queue._resume_next
+    full = []
+
+    def resume_and_count() -> None:
+        resume_next()
+        full.append(not queue.has_room)
+
+    queue._resume_next = resume_and_count  # type: ignore[method-assign]
+    await calls
+    return sum(full)
+
+
+def large_token(shards: int) -> bytes:
+    """Return a session token of about 1 kB that any replica satisfies."""
+    positions = [{"shard": number % shards, "hlc": 1} for number in range(100)]
+    return kv_pb2.SessionToken(positions=positions).SerializeToString()
+
+
+@pytest.mark.parametrize("kind", ["get", "put"])
+@on_simulated_cluster(nodes=1)
+async def test_operations_with_large_session_tokens_take_turns(
+    cluster: SimulatedCluster, kv: AsyncClient, kind: str
+) -> None:
+    batch = kv_pb2.BatchRequest(operations=[{kind: {"key": b"k", "session": large_token(1)}}] * 10)
+    call = asyncio.ensure_future(cluster.stub("n1").Batch(batch, timeout=5))
+    assert await iterations_with_work(cluster, call) >= 18  # Each has a turn for its start and its response.
+    assert {result.WhichOneof("result") for result in call.result().results} == {kind}
+
+
+@on_simulated_cluster(nodes=1, shards=4)
+async def test_range_returns_a_large_session_token_only_once(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    request = kv_pb2.RangeRequest(consistency=kv_pb2.CONSISTENCY_SESSION, session=large_token(100))
+    response = await cluster.stub("n1").Range(request, timeout=5)
+    tokens = [kv_pb2.SessionToken.FromString(served.session) for served in response.served]
+    assert [len(token.positions) for token in tokens] == [1, 1, 1, 100]
+
+
+@on_simulated_cluster(nodes=1)
+async def test_requests_for_a_large_revision_take_turns(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    etcd = await create(cluster)
+    revision = await etcd.put(b"k", VALUE)
+    changes = KeyspaceChanges(key=b"k", start_revision=revision)
+    calls = asyncio.gather(*(etcd.request(KeyspaceRequest(changes=changes)) for _ in range(10)))
+    assert await iterations_with_work(cluster, calls) >= 9
+    assert {response.changes.events[0].kv.value for response in calls.result()} == {VALUE}

@@ -9,6 +9,7 @@ import pytest
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvclient import AsyncClient, Put, Range
+from kvnode.errors import InvalidRequest
 from kvnode.shard import sequences
 from kvnode.shard.row_layout import Position
 from kvnode.shard.sequences import sequential_key
@@ -86,7 +87,7 @@ def test_other_keys_under_the_prefix_do_not_affect_the_numbers() -> None:
 
 def test_existing_key_is_skipped_when_the_scan_limit_is_reached(monkeypatch: pytest.MonkeyPatch) -> None:
     """Too many other keys share the prefix to find the newest number, but no key is overwritten."""
-    monkeypatch.setattr(sequences, "SCAN_ROWS_MAX", 1)
+    monkeypatch.setattr(sequences, "SCAN_WORK_MAX", 1)
     machine = Machine()
     for key in (PREFIX + b"ff1", sequential_key(PREFIX, 4), sequential_key(PREFIX, 5)):
         machine.put(key)
@@ -123,3 +124,41 @@ async def test_sequential_put_waits_for_a_lock_on_its_generated_key(
     assert (writing.done(), replica.applied) == (False, applied)
     await writing
     assert len((await kv.txn().then(Range(prefix=PREFIX)).commit()).results[0].items) == 1
+
+
+def test_search_among_large_keys_is_charged_and_stops_early() -> None:
+    machine = Machine()
+    for number in range(10):
+        machine.put(PREFIX + b"ff1-%d" % number, bytes(1_000_000))
+    before = machine.meter.total
+    assert put_sequentially(machine) == sequential_key(PREFIX, machine.applied)
+    assert sequences.SCAN_WORK_MAX <= machine.meter.total - before < 2 * sequences.SCAN_WORK_MAX
+
+
+@pytest.mark.parametrize("how", ["put", "transaction", "two phases"])
+def test_entry_is_refused_when_too_many_names_are_taken(monkeypatch: pytest.MonkeyPatch, how: str) -> None:
+    monkeypatch.setattr(sequences, "SCAN_WORK_MAX", 1)
+    monkeypatch.setattr(sequences, "SEARCH_WORK_MAX", 5)
+    machine = Machine()
+    for key in (PREFIX + b"ff1", *(sequential_key(PREFIX, number) for number in range(10, 30))):
+        machine.put(key)
+    if how == "put":
+        result = machine.do(Command(put=replication_pb2.PutCommand(key=PREFIX, sequential=True)))
+    elif how == "transaction":
+        result = machine.do(Command(transact={"part": part(SEQUENTIAL_PUT)}))
+    else:
+        result = machine.prepare(txn(1), part(SEQUENTIAL_PUT))
+    assert isinstance(result, InvalidRequest)
+    assert "too much work" in result.message
+
+
+def test_keys_under_another_prefix_cannot_exhaust_or_reorder_the_numbers() -> None:
+    """Another tenant can raise the shard's offset once, and only to a 256th of the numbers."""
+    machine = Machine()
+    names = [put_sequentially(machine)]
+    for number in (sequences.REACHABLE_NUMBER_MAX, 1 << 57, (1 << 64) - 1):
+        machine.put(sequential_key(b"guest/", number))
+        machine.do(Command(put=replication_pb2.PutCommand(key=b"guest/", sequential=True)))
+        names.append(put_sequentially(machine))
+    assert names == sorted(set(names), reverse=True)
+    assert machine.sequences.offset <= sequences.REACHABLE_NUMBER_MAX

@@ -1,0 +1,98 @@
+"""Tests that large reads and watch streams wait while unread responses fill the memory (invariant 15)."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from kvapi.v1 import kv_pb2
+from kvclient import AsyncClient
+from kvnode import limits
+from kvnode.codec.messages import KeyspaceChanges, KeyspaceRequest
+from kvnode.etcd import watcher
+from kvnode.runtime.response_memory import Claim, ResponseMemory
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.directed.etcd.caller import create
+from tests.support.keyspaces import put_op
+
+VALUE = bytes(100_000)
+GET = {"get": {"key_text": "large"}}
+READS = {
+    "Get": kv_pb2.GetRequest(key_text="large"),
+    "Range": kv_pb2.RangeRequest(prefix_text="large"),
+    "Txn": kv_pb2.TxnRequest(then=[GET]),
+    "Batch": kv_pb2.BatchRequest(operations=[GET] * 3),
+}
+
+
+def fill(memory: ResponseMemory, connections: list[str]) -> list[Claim]:
+    """Count one unread response of the limit's size for each connection."""
+    claims = [Claim(memory, "", connection) for connection in connections]
+    for claim in claims:
+        claim.set(limits.RESPONSES_SIZE_BYTES_MAX)
+    return claims
+
+
+@pytest.mark.parametrize("method", READS)
+@on_simulated_cluster(nodes=1)
+async def test_large_read_waits_for_room_and_a_small_one_does_not(
+    cluster: SimulatedCluster, kv: AsyncClient, method: str
+) -> None:
+    await kv.put("large", VALUE)
+    memory = cluster.node("n1").kv.responses
+    unread = fill(memory, ["a", "b"])
+    read: Any = asyncio.ensure_future(getattr(cluster.stub("n1"), method)(READS[method], timeout=10))
+    await asyncio.sleep(0.5)
+    await kv.get("small")
+    assert not read.done()
+    for claim in unread:
+        claim.release()
+    assert (await read).SerializeToString().count(VALUE) == (3 if method == "Batch" else 1)
+    assert memory.total == 0
+
+
+@on_simulated_cluster(nodes=1)
+async def test_batch_with_a_write_is_not_repeated_when_its_reads_find_no_room(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await kv.put("large", VALUE)
+    fill(cluster.node("n1").kv.responses, ["a", "b"])
+    batch = kv_pb2.BatchRequest(operations=[GET, {"increment": {"key": b"count", "by": 1}}])
+    read, write = (await cluster.stub("n1").Batch(batch, timeout=10)).results
+    assert "have not read" in read.error.message
+    assert write.increment.value == 1
+
+
+@on_simulated_cluster(nodes=1)
+async def test_watch_stream_waits_while_its_connection_has_unread_events(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    etcd = await create(cluster)
+    stream = await etcd.watch()
+    memory = cluster.node("n1").serving.watches.responses
+    unread = fill(memory, ["other", etcd.address])
+    await etcd.put(b"key", VALUE)
+    response = asyncio.ensure_future(stream.next())
+    await asyncio.sleep(0.5)
+    assert not response.done()
+    unread[1].release()
+    assert (await response).events[0].kv.value == VALUE
+    assert memory.total == unread[0].size_bytes
+
+
+@on_simulated_cluster(nodes=1)
+async def test_large_revision_is_not_read_before_there_is_room_for_it(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watcher, "EXAMINED_PER_BATCH_MAX", 1)
+    etcd = await create(cluster)
+    written = await etcd.call("Txn", success=[put_op(b"a"), put_op(b"b")])
+    unread = fill(cluster.node("n1").kv.responses, [etcd.address])
+    changes = KeyspaceChanges(key=b"a", range_end=b"c", start_revision=written.header.revision)
+    read = asyncio.ensure_future(etcd.request(KeyspaceRequest(changes=changes)))
+    await asyncio.sleep(0.5)
+    assert not read.done()
+    unread[0].release()
+    assert len((await read).changes.events) == 2

@@ -1,0 +1,99 @@
+"""Tests of the limit on responses that their clients have not read yet (invariant 15)."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from kvnode import limits
+from kvnode.errors import Overloaded
+from kvnode.runtime import response_memory
+from kvnode.runtime.request_context import RequestContext
+from kvnode.runtime.response_memory import Claim, ResponseMemory
+
+LIMIT = limits.RESPONSES_SIZE_BYTES_MAX
+LARGE = LIMIT // 4
+
+
+def pool() -> ResponseMemory:
+    return ResponseMemory(asyncio.get_running_loop(), is_capped=True)
+
+
+def within(seconds: float) -> RequestContext:
+    return RequestContext(asyncio.get_running_loop().time() + seconds)
+
+
+def fill(memory: ResponseMemory, user: str, connections: list[str]) -> list[Claim]:
+    """Ask for one large response on each connection, and return the claims that have found room."""
+    claims = [Claim(memory, user, connection) for connection in connections]
+    return [claim for claim in claims if claim.grow(LARGE)]
+
+
+class Client:
+    """The transport's side of a response, whose client reads `step_bytes` between any two checks."""
+
+    def __init__(self, claim: Claim, step_bytes: int) -> None:
+        self._claim = claim
+        self._step_bytes = step_bytes
+        self._left_bytes = LARGE
+        claim.keep_for(self)
+
+    @property
+    def unsent_bytes(self) -> int:
+        self._left_bytes -= self._step_bytes
+        return self._left_bytes
+
+    def discard_response(self) -> None:
+        self._claim.release()
+
+
+async def test_connection_that_fills_the_limit_delays_only_its_own_large_responses() -> None:
+    memory = pool()
+    assert len(fill(memory, "", ["slow"] * 10)) == 4
+    assert Claim(memory, "", "slow").grow(limits.RESPONSE_SIZE_BYTES_FREE)
+    assert fill(memory, "", ["other"])
+
+
+async def test_many_connections_of_one_user_leave_room_for_another_user() -> None:
+    memory = pool()
+    fill(memory, "hostile", [str(number) for number in range(100)])
+    assert memory.total == 2 * LIMIT
+    assert len(fill(memory, "other", ["a", "b"])) == 1
+
+
+async def test_one_huge_response_leaves_room_for_other_connections() -> None:
+    memory = pool()
+    assert Claim(memory, "", "list").grow(10 * LIMIT)
+    assert fill(memory, "", ["other"])
+
+
+async def test_smaller_response_does_not_overtake_a_waiting_one() -> None:
+    memory = pool()
+    held = fill(memory, "", ["a"] * 4)
+    waiting = asyncio.ensure_future(Claim(memory, "", "a").wait(2 * LARGE, within(30)))
+    await asyncio.sleep(0)
+    held[0].release()
+    assert not fill(memory, "", ["a"])
+    held[1].release()
+    await waiting
+    assert memory.total == LIMIT
+
+
+async def test_wait_ends_at_the_deadline() -> None:
+    memory = pool()
+    fill(memory, "", ["a"] * 4)
+    with pytest.raises(Overloaded, match="have not read"):
+        await Claim(memory, "", "a").wait(LARGE, within(0))
+
+
+async def test_only_stalled_responses_are_discarded_for_a_waiting_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(response_memory, "STALL_INTERVAL", 0)
+    memory = pool()
+    held = fill(memory, "", list("abcdefgh"))
+    for number, claim in enumerate(held):
+        Client(claim, response_memory.PROGRESS_BYTES_MIN if number else 1)
+    await Claim(memory, "", "other").wait(LARGE, within(30))
+    assert [claim.size_bytes for claim in held] == [0] + [LARGE] * 7
