@@ -61,9 +61,8 @@ class PageCache:
         """These three fields describe the tree as of the last `refresh`."""
 
     def __del__(self) -> None:
-        # A thread may still be loading pages when the file is replaced or the store is closed.
-        if self._descriptor >= 0:
-            os.close(self._descriptor)
+        # After a compaction, the event loop may still be probing the replaced file.
+        self.close()
 
     def refresh(self) -> None:
         """Find the newest tree."""
@@ -104,9 +103,13 @@ class PageCache:
         os.pread(self._descriptor, size_bytes, offset)
 
     def close(self) -> None:
-        """Stop probing, because the map is about to be closed."""
+        """Stop probing and loading, because the map is about to be closed."""
         self._address = 0
         self.depth = 0
+        descriptor = self._descriptor
+        self._descriptor = -1
+        if descriptor >= 0:
+            os.close(descriptor)
 
 
 class Probe:
