@@ -86,7 +86,7 @@ Exceeding this size or the count above gives OVERLOADED.
 TRANSACTION_RANGES_PER_SHARD_MAX = 256
 """The prefixes locked by all prepared transactions of a shard.
 
-Every write checks all of them. Exceeding this gives OVERLOADED.
+A delete of a range in a keyspace checks all of them. Exceeding this gives OVERLOADED.
 """
 TRANSACTION_OUTCOMES_PER_SHARD_MAX = 16_384
 """The transaction outcomes that a shard remembers in order to handle late messages.

@@ -474,7 +474,8 @@ def _build_routing(
         peers.heartbeats.is_rejected,
         core.env.store.corrupt_shards,
     )
-    locks = LockWaitQueue(driver.loop, now, proposer.check_serving, push)
+    work_queue = storage.work_queue
+    locks = LockWaitQueue(driver.loop, now, proposer.check_serving, push, work_queue)
     responses = Responses(me, shard_map, now, driver.time, detector.degradation)
     read_indexes = ReadIndexes(me, replicas, driver, peers.relay, proposer)
     planner = Planner(me, shard_map, replicas, locks, detector.routable, driver.time)
@@ -502,7 +503,7 @@ def _build_routing(
         contention=ContentionQueue(driver.loop, proposer.check_serving),
         local=local,
         router=Router(me, shard_map, local, planner, forwarder, detector.routable),
-        work_queue=storage.work_queue,
+        work_queue=work_queue,
         prefetcher=storage.prefetcher,
     )
 

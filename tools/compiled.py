@@ -134,6 +134,7 @@ SERVER = (
     "kvnode/protocol/two_phase_commit/messages.py",
     "kvnode/protocol/two_phase_commit/participant.py",
     "kvnode/protocol/two_phase_commit/results.py",
+    "kvnode/protocol/two_phase_commit/sorted_masks.py",
     "kvnode/routing/forwarder.py",
     "kvnode/routing/leader_client.py",
     "kvnode/routing/operation.py",

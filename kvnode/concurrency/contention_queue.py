@@ -13,7 +13,7 @@ unreplicated locks use the same idea.
 from __future__ import annotations
 
 import asyncio
-from bisect import insort
+from bisect import bisect_right
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -115,7 +115,8 @@ class ContentionQueue:
         now = self._loop.time()
         shard = replica.shard
         waiter = _Waiter(turn.transaction, now - turn.waited_ms / 1000, self._loop.create_future())
-        ahead = 1 + sum(other.since <= waiter.since for other in queue.waiters)
+        position = bisect_right(queue.waiters, waiter.since, key=lambda other: other.since)
+        ahead = 1 + position
         within = turn.within_ms / 1000 if turn.within_ms else context.deadline - now
         limits.admit(
             len(queue.waiters) + 1,
@@ -131,7 +132,7 @@ class ContentionQueue:
             error = Overloaded(f"{busy}; nothing was read, try again later", shard=shard)
             error.retry_after_ms = int(1000 * ahead * queue.hold_time)
             raise error
-        insort(queue.waiters, waiter, key=lambda item: item.since)
+        queue.waiters.insert(position, waiter)
         until = min(context.deadline, now + WAIT_MAX)
         try:
             await wait_for_change(waiter.future, until, [replica.waiters], ShardWaiters.for_leader)

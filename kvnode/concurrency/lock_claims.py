@@ -5,18 +5,26 @@ These are the steps of `lock_wait_queue` that never wait. They are separate beca
 
 from __future__ import annotations
 
+from typing import Final
+
 from kvnode import limits
-from kvnode.protocol.two_phase_commit.lock_queue import LockQueue
-from kvnode.protocol.two_phase_commit.locks import Locks, LockTable
+from kvnode.protocol.two_phase_commit.lock_queue import LockQueue, Waiter
+from kvnode.protocol.two_phase_commit.locks import WORK_COUNTED_MIN, Locks, LockTable
 from kvnode.runtime.waiters import resolve
+from kvnode.runtime.work_queue import WorkQueue
 from kvnode.shard.replica import Replica
 from kvnode.types import Shard, Txn
 
+_CLAIM_WORK: Final = 4
+"""The work of claiming one lock. The claims of woken waiters come last, so it is charged in advance."""
+
 
 class ShardQueue:
-    """The lock queue and claims of one shard. As a `Waiter`, it is notified when locks are released."""
+    """The lock queue and claims of one shard. It is notified when locks are released."""
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, work_queue: WorkQueue) -> None:
+        self._work_queue = work_queue
+        self._is_wake_deferred = False
         self.replica = replica
         self.queue = LockQueue()
         self.claims = LockTable()
@@ -26,12 +34,42 @@ class ShardQueue:
 
     def conflicts(self, wanted: Locks, me: Txn | None) -> tuple[Txn, ...]:
         """Return the transactions other than `me` whose locks or claims conflict with `wanted`."""
-        held = self.replica.machine.transactions.locks.conflicts(wanted, me)
+        locks = self.replica.machine.transactions.locks
+        held = locks.conflicts(wanted, me)
         claimed = self.claims.conflicts(wanted, me)
+        if work := locks.take_work() + self.claims.take_work():
+            self._work_queue.charge_locks(work)
         return held + claimed if claimed else held
 
-    def _is_free(self, wanted: Locks, me: Txn | None) -> bool:
-        return not self.conflicts(wanted, me)
+    def count_ahead(self, wanted: Locks) -> int:
+        """Count the waiting transactions that conflict with `wanted`. Return 0 if the node is too busy."""
+        if not len(self.queue) or not self._work_queue.has_room_for_locks:
+            return 0
+        count = self.queue.count_ahead(wanted)
+        self._work_queue.charge_locks(self.queue.take_work())
+        return count
+
+    def _may_proceed(self, waiter: Waiter) -> bool:
+        locks = self.replica.machine.transactions.locks
+        if waiter.blocker is not None:
+            txn, held = waiter.blocker
+            if locks.held(txn) is held or self.claims.held(txn) is held:
+                return False
+        if not self._work_queue.has_room_for_locks:
+            self._defer_wake()
+            return False
+        table = locks
+        holders = locks.conflicts(waiter.wanted, waiter.me)
+        if not holders:
+            table = self.claims
+            holders = table.conflicts(waiter.wanted, waiter.me)
+        work = locks.take_work() + self.claims.take_work()
+        if holders:  # The last one is likely to release its locks last.
+            waiter.blocker = (holders[-1], table.held(holders[-1]))
+        elif waiter.wanted.count >= WORK_COUNTED_MIN:
+            work += _CLAIM_WORK * waiter.wanted.count
+        self._work_queue.charge_locks(work)
+        return not holders
 
     def claim(self, me: Txn, wanted: Locks) -> None:
         """Claim the locks, so that other requests do not propose entries that would fail on them.
@@ -40,18 +78,38 @@ class ShardQueue:
         them.
         """
         if me not in self.claims and not self.claims.conflicts(wanted):
-            self.claims.take(me, wanted)
+            self.claims.add(me, wanted)
 
     def wake(self) -> None:
-        """Wake the waiters whose locks are free."""
-        if not len(self.queue):
+        """Wake the waiters whose locks are free. If that is much work, a later iteration continues it."""
+        if self._is_wake_deferred or not len(self.queue):
             return
-        for waiter in self.queue.take_next(self._is_free):
+        if not self._work_queue.has_room_for_locks:
+            self._defer_wake()
+            return
+        for waiter in self.queue.take_next(self._may_proceed):
             if waiter.me is not None:
                 self.claim(waiter.me, waiter.wanted)
             resolve(waiter.token, None)
+        self._work_queue.charge_locks(self.queue.take_work() + self.claims.take_work())
         if len(self.queue) and not self.replica.waiters.is_closed:
             self.replica.waiters.for_end(self)
+
+    def _defer_wake(self) -> None:
+        if not self._is_wake_deferred:
+            self._is_wake_deferred = True
+            self._work_queue.defer("", "wake", self._resume_wake)
+
+    def _resume_wake(self) -> None:
+        self._is_wake_deferred = False
+        self.wake()
+
+    def add(self, waiter: Waiter) -> None:
+        """Queue a waiter, and wake it if it can proceed."""
+        self.replica.waiters.for_end(self)
+        self.queue.add(waiter)
+        self._work_queue.charge_locks(self.queue.take_work())
+        self.wake()
 
     def done(self) -> bool:
         """Return False, because the queue always wants to be notified. See `runtime.waiters.Waiter`."""
@@ -70,14 +128,15 @@ class ShardQueue:
 class LockClaims:
     """Grants and releases the claims in all shards on this node."""
 
-    def __init__(self) -> None:
+    def __init__(self, work_queue: WorkQueue) -> None:
+        self._work_queue = work_queue
         self.queues: dict[Shard, ShardQueue] = {}
 
     def queue_of(self, replica: Replica) -> ShardQueue:
         """Return the replica's queue, and create it if necessary."""
         shard_queue = self.queues.get(replica.shard)
         if shard_queue is None or shard_queue.replica is not replica:
-            shard_queue = ShardQueue(replica)
+            shard_queue = ShardQueue(replica, self._work_queue)
             self.queues[replica.shard] = shard_queue
         return shard_queue
 
@@ -85,13 +144,20 @@ class LockClaims:
         """Return True if no lock or claim conflicts with `wanted`."""
         shard_queue = self.queues.get(replica.shard)
         if shard_queue is None:
-            return not replica.machine.transactions.locks.conflicts(wanted)
+            locks = replica.machine.transactions.locks
+            holders = locks.conflicts(wanted)
+            self._work_queue.charge_locks(locks.take_work())
+            return not holders
         return not shard_queue.conflicts(wanted, None)
 
     def try_claim(self, replica: Replica, wanted: Locks, me: Txn) -> bool:
         """Claim the locks for a transaction. Return False if it must wait instead."""
         shard_queue = self.queue_of(replica)
-        if len(shard_queue.queue) or shard_queue.conflicts(wanted, me):
+        if (
+            len(shard_queue.queue)
+            or not self._work_queue.has_room_for_locks
+            or shard_queue.conflicts(wanted, me)
+        ):
             return False
         shard_queue.claim(me, wanted)
         return True

@@ -9,13 +9,15 @@ Invariants:
 - A strong read waits only for prepares at or below its read index, so later transactions cannot starve it. A
   read of several rows also waits for a later prepare if it saw a newer row, because the rows would otherwise
   be inconsistent.
+- Every check of locks is charged to the work queue. Once that has no room for them, further checks wait for a
+  later iteration of the event loop (invariant 15).
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
 from kvnode import limits
@@ -27,6 +29,7 @@ from kvnode.protocol.two_phase_commit.lock_queue import Waiter
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks, wounded_by
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.timeouts import wait_for_change
+from kvnode.runtime.work_queue import WorkQueue
 from kvnode.shard.replica import Replica
 from kvnode.shard.waiters import ShardWaiters
 from kvnode.types import Hlc, Index, Seconds, Shard, Txn
@@ -38,6 +41,7 @@ WOUND_AFTER_HOLD_TIMES = 4
 HOLD_TIME_WEIGHT = 0.1
 EVENTUAL_WAIT_MAX: Seconds = 0.05
 """The longest time that an eventual write waits for a lock before it is accepted anyway."""
+DEFERRED_CHECKS_PER_ITERATION = 8
 
 
 class LockWaitQueue:
@@ -49,12 +53,14 @@ class LockWaitQueue:
         clock: Callable[[], Hlc],
         check_serving: Callable[[], None],
         push: Callable[[Shard, Txn], None],
+        work_queue: WorkQueue,
     ) -> None:
         """Create the queues. `check_serving` must raise an error if the node is stopping."""
         self._loop = loop
         self._clock = clock
         self._check_serving = check_serving
-        self.claims = LockClaims()
+        self._work_queue = work_queue
+        self.claims = LockClaims(work_queue)
         self.queues = self.claims.queues
         self.mean_hold_time: Seconds = 0.0
         """The moving average of the time from a transaction's first lock to its decision."""
@@ -76,7 +82,7 @@ class LockWaitQueue:
     def check_expected_wait(self, replica: Replica, wanted: Locks, until: Seconds) -> None:
         """Raise `Overloaded` with a retry delay if the estimated wait for these locks ends after `until`."""
         shard_queue = self.queues.get(replica.shard)
-        count = shard_queue.queue.count_ahead(wanted) if shard_queue and len(shard_queue.queue) else 0
+        count = shard_queue.count_ahead(wanted) if shard_queue else 0
         wait = count * self._best_hold_time
         if count and self._loop.time() + wait > until:
             busy = (
@@ -120,6 +126,7 @@ class LockWaitQueue:
             Overloaded: Too many requests are waiting.
         """
         shard_queue = self.claims.queue_of(replica)
+        await self._until_room(context)
         if me is None and not shard_queue.conflicts(wanted, None):
             return
         if me is not None and self.claims.try_claim(replica, wanted, me):
@@ -150,6 +157,7 @@ class LockWaitQueue:
             with self._admitted(shard_queue, context):
                 if await self._wait_in_queue(shard_queue, age, wanted, me, min(until, deadline)):
                     break
+            await self._until_room(context)
         context.timeline.enter(ADMISSION)
 
     # ---- reads ---------------------------------------------------------------------------------------------
@@ -161,13 +169,21 @@ class LockWaitQueue:
 
         Raise `DeadlineExpired`, which names the lock holder, if the deadline expires first.
         """
-        if not self.blocks(replica, keys, index):
+        await self._until_room(context)
+        blocking = self._blocking(replica, keys, index)
+        if not blocking:
             return
         context.timeline.enter(LOCK_WAIT)
-        while blocking := self._blocking(replica, keys, index):
+        while blocking:
             if self._loop.time() >= context.deadline:
                 raise DeadlineExpired(self._timeout_message(replica, blocking))
             await self._until_release(replica, context)
+            while (
+                blocking[-1] in replica.machine.transactions.prepared and self._loop.time() < context.deadline
+            ):
+                await self._until_release(replica, context)
+            await self._until_room(context)
+            blocking = self._blocking(replica, keys, index)
         context.timeline.enter(REPLY)
 
     async def wait_briefly(self, replica: Replica, key: bytes, context: RequestContext) -> None:
@@ -177,30 +193,40 @@ class LockWaitQueue:
         with suppress(DeadlineExpired, Overloaded):
             await self.until_readable(replica, key, replica.applied, context.with_deadline(until))
 
-    def blocks(self, replica: Replica, keys: bytes | Interval, index: Index) -> bool:
-        """Return True if `until_readable` would wait."""
-        return bool(replica.machine.transactions.locks) and bool(self._blocking(replica, keys, index))
+    def first_blocked(
+        self, replica: Replica, targets: Sequence[bytes | Interval], index: Index
+    ) -> bytes | Interval | None:
+        """Return the first of the targets for which `until_readable` would wait, if there is one."""
+        locks = replica.machine.transactions.locks
+        written = locks.writers_by_target(targets)
+        self._work_queue.charge_locks(locks.take_work())
+        for target, writers in written:
+            if self._prepared_up_to(replica, writers, index):
+                return target
+        return None
+
+    def _blocking(self, replica: Replica, keys: bytes | Interval, index: Index) -> tuple[Txn, ...]:
+        wanted = Locks(reads=(keys,)) if isinstance(keys, bytes) else Locks(ranges=(keys,))
+        return self._prepared_up_to(replica, self._writers(replica, wanted), index)
 
     @staticmethod
-    def _blocking(replica: Replica, keys: bytes | Interval, index: Index) -> tuple[Txn, ...]:
+    def _prepared_up_to(replica: Replica, writers: Sequence[Txn], index: Index) -> tuple[Txn, ...]:
         transactions = replica.machine.transactions
-        if isinstance(keys, bytes):
-            writer = transactions.locks.writer(keys)
-            writers: tuple[Txn, ...] = () if writer is None else (writer,)
-        else:
-            writers = tuple(dict.fromkeys(transactions.locks.writers_within(keys)))
         return tuple(txn for txn in writers if transactions.prepared[txn].index <= index)
 
-    @staticmethod
-    def lowest_prepare_index(replica: Replica, wanted: Locks) -> Index | None:
+    def _writers(self, replica: Replica, wanted: Locks) -> tuple[Txn, ...]:
+        """Return the transactions with write locks on `wanted`."""
+        locks = replica.machine.transactions.locks
+        writers = locks.conflicts(Locks((), wanted.writes + wanted.reads, wanted.ranges))
+        self._work_queue.charge_locks(locks.take_work())
+        return writers
+
+    def lowest_prepare_index(self, replica: Replica, wanted: Locks) -> Index | None:
         """Return the lowest prepare index of the transactions with write locks on `wanted`, if any."""
         transactions = replica.machine.transactions
         if not transactions.locks:
             return None
-        reads = Locks((), wanted.writes + wanted.reads, wanted.ranges)
-        return min(
-            (transactions.prepared[txn].index for txn in transactions.locks.conflicts(reads)), default=None
-        )
+        return min((transactions.prepared[txn].index for txn in self._writers(replica, wanted)), default=None)
 
     async def until_unlocked(
         self, replica: Replica, wanted: Locks, rounds_max: int, context: RequestContext
@@ -209,19 +235,23 @@ class LockWaitQueue:
 
         Return False if it is still locked after `rounds_max` wake-ups or at the deadline.
         """
-        reads = Locks((), wanted.writes + wanted.reads, wanted.ranges)
         context.timeline.enter(LOCK_WAIT)
+        await self._until_room(context)
         for _ in range(rounds_max):
-            if (
-                not replica.machine.transactions.locks.conflicts(reads)
-                or self._loop.time() >= context.deadline
-            ):
+            if not self._writers(replica, wanted) or self._loop.time() >= context.deadline:
                 break
             await self._until_release(replica, context)
+            await self._until_room(context)
         context.timeline.enter(REPLY)
-        return not replica.machine.transactions.locks.conflicts(reads)
+        return not self._writers(replica, wanted)
 
     # ---- waiting -------------------------------------------------------------------------------------------
+
+    async def _until_room(self, context: RequestContext) -> None:
+        """Wait for a later iteration if the checks of locks have used up this one."""
+        if not self._work_queue.has_room_for_locks:
+            work = limits.REQUESTS_WORK_MAX // DEFERRED_CHECKS_PER_ITERATION
+            await self._work_queue.reserve(context.user, "locks", work)
 
     async def _wait_in_queue(
         self, shard_queue: ShardQueue, age: Txn, wanted: Locks, me: Txn | None, until: Seconds
@@ -230,9 +260,7 @@ class LockWaitQueue:
         replica = shard_queue.replica
         future: asyncio.Future[None] = self._loop.create_future()
         waiter = Waiter(age, wanted, me, future)
-        shard_queue.queue.add(waiter)
-        replica.waiters.for_end(shard_queue)
-        shard_queue.wake()
+        shard_queue.add(waiter)
         try:
             await wait_for_change(future, until, [replica.waiters], ShardWaiters.for_leader)
         except BaseException:

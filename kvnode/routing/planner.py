@@ -202,9 +202,9 @@ class Planner:
         if replica.machine.transactions.locks:
             # The index may cover the prepare of a committed transaction whose writes are not applied here
             # yet.
-            for keys in read.targets:
-                if self._locks.blocks(replica, keys, read.index):
-                    return WaitForWriter(replica, keys, read.index)
+            locked_keys = self._locks.first_blocked(replica, read.targets, read.index)
+            if locked_keys is not None:
+                return WaitForWriter(replica, locked_keys, read.index)
         return Serve(replica)
 
     def _plan_during_install(self, replica: Replica, may_forward: bool) -> Forward:

@@ -43,8 +43,12 @@ class ShardRead(Operation):
     def advance(self) -> None:
         """Carry out the planner's next step."""
         services = self.services
+        if not services.work_queue.has_room_for_locks:
+            self.defer(type(self).__name__)
+            return
+        has_room = services.work_queue.has_room  # A read whose own checks use up the room must still proceed.
         plan = services.planner.plan_read(self.read, self.context.may_forward)
-        if isinstance(plan, Serve) and not services.work_queue.has_room:
+        if isinstance(plan, Serve) and not has_room:
             self.defer(type(self).__name__)
         elif isinstance(plan, Serve):
             if not (

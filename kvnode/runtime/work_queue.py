@@ -31,6 +31,8 @@ class WorkQueue:
         """The meter's total when the node last returned to the event loop for this queue's sake."""
         self._queues: dict[tuple[str, str], deque[Callable[[], None]]] = {}
         self._is_scheduled = False
+        self._lock_work = 0
+        """The part of the work since `_start` that checks of locks have done."""
 
     @property
     def has_room(self) -> bool:
@@ -39,6 +41,16 @@ class WorkQueue:
 
     def charge(self, work: int) -> None:
         """Count work that reads no rows, such as parsing or encoding."""
+        self._meter.total += work
+
+    @property
+    def has_room_for_locks(self) -> bool:
+        """True if a request may check locks now. Reading rows alone does not delay such checks."""
+        return self._lock_work < limits.REQUESTS_WORK_MAX
+
+    def charge_locks(self, work: int) -> None:
+        """Count the work of checking locks."""
+        self._lock_work += work
         self._meter.total += work
 
     def defer(self, user: str, kind: str, resume: Callable[[], None]) -> None:
@@ -78,6 +90,7 @@ class WorkQueue:
     def _resume_next(self) -> None:
         self._is_scheduled = False
         self._start = self._meter.total
+        self._lock_work = 0
         while self._queues and self.has_room:
             name = next(iter(self._queues))
             queue = self._queues.pop(name)

@@ -6,7 +6,8 @@ queue together, so writes to one key stay in order.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from bisect import bisect_left, insort
+from collections.abc import Iterator
 
 from kvnode.protocol.eventual.write import Write
 from kvnode.protocol.two_phase_commit.locks import Locks
@@ -23,6 +24,8 @@ class BlockedWrites:
         self._work: dict[int, int] = {}
         self._writes: dict[int, Write] = {}
         self._by_key: dict[bytes, list[Write]] = {}
+        self._numbers: dict[bytes, list[int]] = {}
+        self._sorted_keys: list[bytes] = []
 
     def __len__(self) -> int:
         return len(self._writes)
@@ -39,19 +42,31 @@ class BlockedWrites:
         self._work[number] = work
         self.work += work
         self.size_bytes += len(write.key) + len(write.value)
+        if write.key not in self._by_key:
+            insort(self._sorted_keys, write.key)
         self._by_key.setdefault(write.key, []).append(write)
+        self._numbers.setdefault(write.key, []).append(number)
 
-    def take_unlocked(self, released: Locks, is_locked: Callable[[bytes], bool]) -> list[tuple[int, Write]]:
-        """Remove and return, in order, the writes that the release of `released` has unblocked."""
-        free = {key for key in self._by_key if released.cover(key) and not is_locked(key)}
-        if not free:
-            return []
-        taken = [(number, write) for number, write in self._writes.items() if write.key in free]
+    def covered_by(self, locks: Locks) -> list[bytes]:
+        """Return the distinct keys with blocked writes that any of the locks covers."""
+        covered = {key: None for key in locks.writes + locks.reads if key in self._by_key}
+        keys = self._sorted_keys
+        for start, end in locks.covered_intervals():
+            stop = len(keys) if end is None else bisect_left(keys, end)
+            covered.update(dict.fromkeys(keys[bisect_left(keys, start) : stop]))
+        return list(covered)
+
+    def take(self, keys: list[bytes]) -> list[tuple[int, Write]]:
+        """Remove and return the writes of these keys, in log order."""
+        numbers: list[int] = []
+        for key in keys:
+            numbers.extend(self._numbers.pop(key))
+            del self._by_key[key]
+            del self._sorted_keys[bisect_left(self._sorted_keys, key)]
+        taken = [(number, self._writes.pop(number)) for number in sorted(numbers)]
         for number, write in taken:
-            del self._writes[number]
             self.work -= self._work.pop(number)
             self.size_bytes -= len(write.key) + len(write.value)
-            self._by_key.pop(write.key, None)
         return taken
 
     def at_key(self, key: bytes) -> list[Write]:

@@ -54,7 +54,7 @@ from kvnode.invariant import InvariantViolated, invariant
 from kvnode.protocol.eventual.conflict import NOT_A_NUMBER, Stamp, Superseded, resolve_conflict
 from kvnode.protocol.eventual.watermarks import Watermarks, decode_watermarks
 from kvnode.protocol.eventual.write import Write, decode_write, write_of
-from kvnode.protocol.two_phase_commit.locks import Locks
+from kvnode.protocol.two_phase_commit.locks import WORK_COUNTED_MIN, Locks
 from kvnode.protocol.two_phase_commit.messages import txn_of
 from kvnode.shard.apply_result import ApplyResult, Decision, Expired, Granted, Retired, Sequenced
 from kvnode.shard.blocked_writes import BlockedWrites
@@ -504,6 +504,8 @@ class StateMachine:
         self.space.limit = command.space_allowance
         self.meter.total += _ENTRY_COST + copy_cost(len(entry.data))
         result = self._execute_once(entry.index, command, command.request)
+        # This work differs between replicas, so it is charged only after the entry's budgets have ended.
+        self.meter.total += self.transactions.locks.take_work()
         self.applied = entry.index
         self.applied_term = entry.term
         self._mix(entry.index.to_bytes(8, "big"))
@@ -797,7 +799,7 @@ class StateMachine:
             return Overloaded(
                 f"the shard already has {len(transactions.prepared)} prepared transactions; try again"
             )
-        if self.expiry.has_candidates and any(map(wanted.cover, self.expiry.overdue())):
+        if self.expiry.has_candidates and wanted.cover_any(self.expiry.overdue()):
             # Otherwise back-to-back transactions could keep an expired key locked, and so alive,
             # indefinitely.
             return Overloaded("a key of the transaction has expired and is about to be deleted; try again")
@@ -855,9 +857,13 @@ class StateMachine:
             self.events.on_committed(prepared.index, first_event)
         if not self.blocked_writes:
             return
-        released = locks_of(prepared.part)
+        covered = self.blocked_writes.covered_by(locks_of(prepared.part))
         first_event = len(self.events.keys)
-        unlocked = self.blocked_writes.take_unlocked(released, self.transactions.locks.is_locked)
+        unlocked = self.blocked_writes.take(
+            [key for key in covered if not self.transactions.locks.is_locked(key)]
+        )
+        if len(covered) >= WORK_COUNTED_MIN:
+            self.meter.total += len(covered)
         for number, write in unlocked:
             self.table.delete(WAITING + _U64.pack(number))
             self._eventual(index, now, write)

@@ -284,22 +284,29 @@ class _Collect(_ShardRequest):
 
     def on_result(self, replica: Replica, result: Any) -> None:
         """Read the keys once they are unlocked."""
+        if not self.services.work_queue.has_room_for_locks:
+            self.defer("Collect", partial(self.on_result, replica))
+            return
         locks = self.services.locks
         wanted = locks_of(self._part)
+        has_room = self.services.work_queue.has_room  # The check of the locks may use it up.
         if locks.lowest_prepare_index(replica, wanted) is None:
-            self._read(replica, True)
+            self._read(replica, has_room)
         else:
             until_unlocked = partial(
                 locks.until_unlocked, replica, wanted, LOCK_WAIT_ROUNDS_MAX, self.context
             )
-            self.wait(until_unlocked, partial(self._read, replica))
+            self.wait(until_unlocked, partial(self._on_waited, replica))
 
-    def _read(self, replica: Replica, is_unlocked: bool) -> None:
+    def _on_waited(self, replica: Replica, is_unlocked: bool) -> None:
         if not is_unlocked:
             raise Conflict(
                 f"shard {self._shard}: other transactions keep the keys locked for writing", shard=self._shard
             )
-        if not self.services.work_queue.has_room:
+        self._read(replica, self.services.work_queue.has_room)
+
+    def _read(self, replica: Replica, has_room: bool) -> None:
+        if not has_room:
             self.defer("Collect", partial(self.on_result, replica))
             return
         self.services.local.check_hosted(replica)

@@ -31,6 +31,8 @@ EVENTS_TRIED_MAX: Final = 4
 
 With more candidates, the group is woken untested and examines them later, within the time budget.
 """
+LOCK_CHECK_SKIPS_MAX: Final = 4_096
+"""Finding the writers of an interval takes at most as long as skipping this many events."""
 
 
 class Member(Protocol):
@@ -207,7 +209,7 @@ class WatcherGroup:
         if not transactions.prepared:
             return 0
         if group.first_vote[0] != self.replica.applied:
-            budget.left_us -= SKIP_US * transactions.locks.write_locks
+            budget.left_us -= SKIP_US * min(transactions.locks.write_locks, LOCK_CHECK_SKIPS_MAX)
             vote = transactions.first_vote_within(Interval(group.filter.start, group.filter.end))
             group.first_vote = (self.replica.applied, vote)
         return group.first_vote[1]

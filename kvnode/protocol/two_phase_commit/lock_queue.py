@@ -6,6 +6,8 @@ Invariants:
 - A woken waiter can proceed, so each release of a hot key wakes one transaction and not all of them.
 - Every remaining waiter waits for a lock holder, an older waiter, or a waiter that was just woken. Each of
   those eventually releases its locks.
+
+The conflicts between two waiters are found once, when the later one arrives (invariant 15).
 """
 
 from __future__ import annotations
@@ -13,14 +15,14 @@ from __future__ import annotations
 from bisect import insort
 from collections.abc import Callable, Iterator
 
-from kvnode.protocol.two_phase_commit.locks import Interval, Locks
+from kvnode.protocol.two_phase_commit.locks import HOLDERS_PER_UNIT, WORK_COUNTED_MIN, LockIndex, Locks
 from kvnode.types import Txn
 
 
 class Waiter:
     """A transaction or a single write that waits for locks."""
 
-    __slots__ = ("age", "is_next", "me", "number", "token", "wanted")
+    __slots__ = ("age", "ahead", "blocker", "is_next", "is_queued", "me", "number", "token", "wanted")
 
     def __init__(self, age: Txn, wanted: Locks, me: Txn | None, token: object) -> None:
         """Create a waiter.
@@ -33,7 +35,12 @@ class Waiter:
         self.token = token
         self.is_next = False
         """True once the waiter has been chosen to proceed."""
+        self.is_queued = False
         self.number = 0
+        self.ahead: list[Waiter] = []
+        """The older transactions that want conflicting locks. Some may have left the queue."""
+        self.blocker: tuple[Txn, Locks] | None = None
+        """A holder and its locks from the last failed check. No check is needed while it holds them."""
 
     def order(self) -> tuple[Txn, int]:
         """Return the sort key: oldest first, with ties in order of arrival."""
@@ -45,7 +52,9 @@ class LockQueue:
 
     def __init__(self) -> None:
         self._waiters: list[Waiter] = []
+        self._wanted: LockIndex[Waiter] = LockIndex()
         self._number = 0
+        self._work = 0
 
     def __len__(self) -> int:
         return len(self._waiters)
@@ -58,52 +67,56 @@ class LockQueue:
         """Insert a waiter according to its age."""
         self._number += 1
         waiter.number = self._number
+        waiter.is_queued = True
+        for other in self._wanted.conflicting(waiter.wanted, False):
+            if other.age <= waiter.age:
+                if other.me is not None:
+                    waiter.ahead.append(other)
+            elif waiter.me is not None:
+                other.ahead.append(waiter)
+        self._wanted.add(waiter, waiter.wanted)
         insort(self._waiters, waiter, key=Waiter.order)
 
     def remove(self, waiter: Waiter) -> None:
         """Remove a waiter if it is in the queue."""
-        if waiter in self._waiters:
+        if waiter.is_queued:
             self._waiters.remove(waiter)
+            self._forget(waiter)
+
+    def _forget(self, waiter: Waiter) -> None:
+        waiter.is_queued = False
+        waiter.ahead = []
+        self._wanted.release(waiter)
 
     def count_ahead(self, wanted: Locks) -> int:
         """Return the number of waiting transactions that conflict with `wanted`."""
-        mine = _Ahead()
-        mine.add(wanted)
-        return sum(waiter.me is not None and mine.wants(waiter.wanted) for waiter in self._waiters)
+        return len([waiter for waiter in self._wanted.conflicting(wanted, False) if waiter.me is not None])
 
-    def take_next(self, is_free: Callable[[Locks, Txn | None], bool]) -> list[Waiter]:
-        """Remove and return the waiters that can proceed. `is_free` tests them against the held locks."""
-        ahead = _Ahead()
+    def take_next(self, may_proceed: Callable[[Waiter], bool]) -> list[Waiter]:
+        """Remove and return the waiters that can proceed.
+
+        `may_proceed` is asked about each waiter that no older one is ahead of. It checks the held locks.
+        """
+        woken: list[Waiter] = []
+        steps = len(self._waiters)
         for waiter in self._waiters:
-            waiter.is_next = not ahead.wants(waiter.wanted) and is_free(waiter.wanted, waiter.me)
-            if waiter.me is not None:
-                ahead.add(waiter.wanted)
-        woken = [waiter for waiter in self._waiters if waiter.is_next]
+            ahead = waiter.ahead
+            while ahead and not ahead[-1].is_queued:
+                ahead.pop()
+                steps += 1
+            if not ahead and may_proceed(waiter):
+                waiter.is_next = True
+                woken.append(waiter)
         if woken:
             self._waiters = [waiter for waiter in self._waiters if not waiter.is_next]
+            for waiter in woken:
+                self._forget(waiter)
+        if (work := steps // HOLDERS_PER_UNIT) >= WORK_COUNTED_MIN:
+            self._work += work
         return woken
 
-
-class _Ahead:
-    """The locks wanted by the transactions earlier in the queue."""
-
-    def __init__(self) -> None:
-        self._writes: dict[bytes, None] = {}
-        self._reads: dict[bytes, None] = {}
-        self._ranges: list[Interval] = []
-
-    def add(self, locks: Locks) -> None:
-        self._writes.update(dict.fromkeys(locks.writes))
-        self._reads.update(dict.fromkeys(locks.reads))
-        self._ranges.extend(locks.ranges)
-
-    def wants(self, locks: Locks) -> bool:
-        """Return True if `locks` conflicts with any of the wanted locks."""
-        writes = self._writes
-        reads = self._reads
-        return (
-            any(key in writes or key in reads for key in locks.writes)
-            or any(key in writes for key in locks.reads)
-            or any(interval.holds(key) for interval in self._ranges for key in locks.writes)
-            or any(interval.holds(key) for interval in locks.ranges for key in writes)
-        )
+    def take_work(self) -> int:
+        """Return the work since the last call. See `LockIndex.take_work`."""
+        work = self._work + self._wanted.take_work()
+        self._work = 0
+        return work

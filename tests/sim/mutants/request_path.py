@@ -12,7 +12,7 @@ MUTANTS = (
         "The planner serves a read without waiting for a transaction that has locked its key and may have "
         "committed.",
         ("transactions", "dates", "leases"),
-        (Change(PLANNER, "if self._locks.blocks(replica, keys, read.index):", "if False:"),),
+        (Change(PLANNER, "if locked_keys is not None:", "if False:"),),
     ),
     Mutant(
         "session-read-does-not-wait",

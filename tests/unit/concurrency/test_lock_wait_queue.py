@@ -492,3 +492,46 @@ async def test_until_unlocked_records_its_wait_as_a_lock_wait(harness: TwoPhaseH
     await harness.local.locks.until_unlocked(harness.replica, Locks(reads=(b"k",)), 3, context)
     timeline.finish()
     assert timeline.sums()[LOCK_WAIT] == pytest.approx(0.5)
+
+
+# ---- work (invariant 15) ----
+
+
+@pytest.mark.parametrize("kind", ["transactions", "reads"])
+@simulated
+async def test_release_wakes_many_large_waiters_over_several_iterations(
+    harness: TwoPhaseHarness, kind: str
+) -> None:
+    await harness.lock(OLD, put(b"k"))
+    await harness.lock(MIDDLE, put(b"other"))
+    wanted = Locks(reads=(*(b"%d" % number for number in range(127)), b"k"))
+    woken: list[int] = []
+
+    async def wait(number: int) -> None:
+        if kind == "reads":
+            assert await harness.local.locks.until_unlocked(harness.replica, wanted, 3, harness.context())
+        else:
+            await until_free(harness, wanted, me=txn(100 + number, 100 + number))
+        woken.append(number)
+
+    waiting = asyncio.gather(*map(wait, range(200)))
+    await yield_to_loop()
+    assert harness.local.locks.waiting(0) == 200
+    decided = asyncio.ensure_future(harness.decide(OLD))
+    while not woken:
+        await asyncio.sleep(0)
+    assert len(woken) * wanted.count < 1.5 * limits.REQUESTS_WORK_MAX
+    await asyncio.gather(decided, waiting)
+    assert woken == list(range(200))
+
+
+@simulated
+async def test_read_proceeds_although_its_own_check_exceeds_the_work_of_an_iteration(
+    harness: TwoPhaseHarness,
+) -> None:
+    await harness.lock(OLD, put(b"k"))
+    keys = [harness.key(0, b"%d" % number) for number in range(64)]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(limits, "REQUESTS_WORK_MAX", 32)
+        response = await harness.serve(kv_pb2.TxnRequest(then=[get(key) for key in keys]))
+    assert len(response.results) == len(keys)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import pytest
 
 from kvapi.v1 import kv_pb2
+from kvcommon.keyspaces import KEY_PREFIX
 from kvnode import limits
-from kvnode.protocol.eventual.write import write_of
+from kvnode.protocol.eventual.write import Write, write_of
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.shard.apply_result import Sequenced
 from kvnode.shard.blocked_writes import BlockedWrites
@@ -177,6 +180,24 @@ def test_blocked_deletes_of_one_key_leave_one_tombstone() -> None:
 # ---- BlockedWrites ---------------------------------------------------------------------------------------
 
 
+def take_unlocked(
+    waiting: BlockedWrites, released: Locks, is_locked: Callable[[bytes], bool]
+) -> list[tuple[int, Write]]:
+    return waiting.take([key for key in waiting.covered_by(released) if not is_locked(key)])
+
+
+def test_release_covers_its_keys_its_ranges_and_the_keyspaces_whose_revision_it_locks() -> None:
+    waiting = BlockedWrites()
+    space = KEY_PREFIX + b"a}"
+    inside = [b"written", b"read", b"r/", b"r/1", b"r/1/2", b"z", space + b"key", space + b"\xff"]
+    for number, key in enumerate(
+        [*inside, b"written/1", b"r0", KEY_PREFIX + b"ab}key", KEY_PREFIX + b"a~}"], 1
+    ):
+        waiting.add(write_of(to_generated(eventual(number, key))), 1)
+    ranges = (Interval(b"r/1", b"r/2"), Interval(b"r/", b"r0"), Interval(b"z", b"z0"))
+    assert sorted(waiting.covered_by(Locks((b"written", space), (b"read",), ranges))) == sorted(inside)
+
+
 def test_take_unlocked_returns_writes_in_queue_order() -> None:
     """Writes to keys that are still locked keep their order and their numbers."""
     waiting = BlockedWrites()
@@ -186,8 +207,8 @@ def test_take_unlocked_returns_writes_in_queue_order() -> None:
     ]
     assert numbers == [1, 2, 3, 4]
     released = Locks(writes=(b"x",), reads=(b"y",), ranges=(Interval(b"z", None),))
-    assert waiting.take_unlocked(Locks(writes=(b"other",)), lambda key: False) == []
-    taken = waiting.take_unlocked(released, lambda key: key == b"y")
+    assert take_unlocked(waiting, Locks(writes=(b"other",)), lambda key: False) == []
+    taken = take_unlocked(waiting, released, lambda key: key == b"y")
     assert [(number, write.key) for number, write in taken] == [(1, b"x"), (3, b"x"), (4, b"z")]
     assert (len(waiting), waiting.at_key(b"x"), [write.sequence for write in waiting.at_key(b"y")]) == (
         1,
@@ -195,7 +216,7 @@ def test_take_unlocked_returns_writes_in_queue_order() -> None:
         [2],
     )
     assert waiting.add(write_of(to_generated(eventual(5, b"y"))), 1) == 3
-    assert waiting.take_unlocked(released, lambda key: True) == []
+    assert take_unlocked(waiting, released, lambda key: True) == []
 
 
 def test_queue_size_counts_keys_and_values() -> None:
@@ -203,9 +224,9 @@ def test_queue_size_counts_keys_and_values() -> None:
     waiting.add(write_of(to_generated(eventual(1, b"x", b"123"))), 1)
     waiting.add(write_of(to_generated(eventual(2, b"yy", None))), 1)
     assert waiting.size_bytes == 6
-    waiting.take_unlocked(Locks(writes=(b"x", b"yy")), lambda key: key == b"x")
+    take_unlocked(waiting, Locks(writes=(b"x", b"yy")), lambda key: key == b"x")
     assert waiting.size_bytes == 4
-    waiting.take_unlocked(Locks(writes=(b"x",)), lambda key: False)
+    take_unlocked(waiting, Locks(writes=(b"x",)), lambda key: False)
     assert waiting.size_bytes == 0
 
 

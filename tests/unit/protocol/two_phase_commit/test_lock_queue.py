@@ -25,7 +25,9 @@ def queue_of(*waiting: tuple[int, Locks, bool]) -> LockQueue:
 def woken(queue: LockQueue, held: LockTable | None = None) -> list[object]:
     """Wake the waiters that can proceed while `held` is locked, and return their start times."""
     table = held or LockTable()
-    return [waiter.token for waiter in queue.take_next(lambda wanted, me: not table.conflicts(wanted, me))]
+    return [
+        waiter.token for waiter in queue.take_next(lambda each: not table.conflicts(each.wanted, each.me))
+    ]
 
 
 A = Locks(writes=(b"a",))

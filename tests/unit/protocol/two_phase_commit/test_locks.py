@@ -72,7 +72,7 @@ def test_shared_lock_is_held_until_its_last_reader_releases_it() -> None:
     table.take(B, READ)
     table.release(A)
     table.release(C)
-    assert (table.is_locked(b"k"), list(table.holders(b"k"))) == (True, [B])
+    assert (table.is_locked(b"k"), table.conflicts(WRITE)) == (True, (B,))
     table.release(B)
     assert (table.is_locked(b"k"), bool(table)) == (False, False)
 
@@ -132,7 +132,7 @@ def test_lock_table_matches_a_naive_model(
     assert table.writer(key) == (writers[0] if writers else None)
     assert len(writers) < 2
     conflicting = {txn for txn, held in model.items() if excludes(held, Locks(writes=(key,)))}
-    assert set(table.holders(key)) == conflicting
+    assert set(table.conflicts(Locks(writes=(key,)))) == conflicting
     assert table.is_locked(key) == bool(conflicting)
     assert set(table.writers_within(interval)) == {
         txn for txn, held in model.items() if any(interval.holds(key) for key in held.writes)
@@ -141,8 +141,8 @@ def test_lock_table_matches_a_naive_model(
         model.get(Txn(n, b"%d" % n), Locks()) for n in range(1, 5)
     ]
     assert table.ranges == sum(len(held.ranges) for held in model.values())
-    for txn, held in list(model.items()):
-        assert held.cover(key) == excludes(held, Locks(writes=(key,)))
+    for txn, held in model.items():
+        assert held.cover_any([key]) == excludes(held, Locks(writes=(key,)))
         table.release(txn)
     assert (bool(table), table.count) == (False, 0)
 
