@@ -489,6 +489,7 @@ def _build_routing(
         responses,
         locks,
         lambda peer: not detector.suspected(peer),
+        lambda: detector.reachability.reached_only_by_others(driver.time()),
     )
     return Services(
         driver=driver,

@@ -275,7 +275,7 @@ class DeadlineExceeded(KvError, TimeoutError):
     default_code = grpc.StatusCode.DEADLINE_EXCEEDED
     default_reason = "DEADLINE_EXCEEDED"
     default_definite = True
-    advice = "Increase the timeout, or reduce the load on the cluster."
+    advice = "Run kvctl health. If it finds no fault, increase the timeout or reduce the load."
 
 
 class QueueTimeout(DeadlineExceeded):

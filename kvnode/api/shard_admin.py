@@ -109,7 +109,10 @@ class ShardAdmin:
         if to != self.me.node and rank.is_avoided and ranks.get(self.me.node, Rank()) < rank:
             reason = f"is cordoned; run kvctl node uncordon {wanted}"
             if not rank.is_cordoned:
-                reason = "is degraded or was so recently, and would hand it back; see kvctl health"
+                fault = "is degraded or was so recently"
+                if rank.broken_links and not rank.is_degraded:
+                    fault = "has a broken link or had one recently"
+                reason = f"{fault}, and would hand it back; see kvctl health"
             raise InvalidRequest("to", f"cannot transfer shard {replica.shard} to {to}, which {reason}")
         return to
 

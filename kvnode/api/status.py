@@ -71,6 +71,7 @@ class StatusHandlers:
         return cluster_pb2.StatusResponse(
             node=self.own_member(),
             unreachable_peers=self._unreachable_peers(),
+            broken_links=self.detector.reachability.broken_peers(self.loop.time()),
             version=__version__,
             compiled=is_compiled(),
             uptime_ms=int((self.loop.time() - self.started_at) * 1000),

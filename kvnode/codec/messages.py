@@ -274,8 +274,10 @@ class HeartbeatRequest(protobuf.Message):
     __slots__ = (
         "address",
         "avoids_leading",
+        "broken_links",
         "called_address",
         "echo",
+        "failing_peers",
         "leads",
         "lives",
         "message",
@@ -300,6 +302,8 @@ class HeartbeatRequest(protobuf.Message):
         address: str = "",
         called_address: str = "",
         avoids_leading: bool = False,
+        failing_peers: list[str] | None = None,
+        broken_links: int = 0,
     ) -> None:
         self.message = message
         self.round = round
@@ -311,6 +315,8 @@ class HeartbeatRequest(protobuf.Message):
         self.address = address
         self.called_address = called_address
         self.avoids_leading = avoids_leading
+        self.failing_peers: list[str] = [] if failing_peers is None else failing_peers
+        self.broken_links = broken_links
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -333,6 +339,10 @@ class HeartbeatRequest(protobuf.Message):
             protobuf.write_text(out, 13, self.called_address)
         if self.avoids_leading:
             protobuf.write_boolean(out, 14, self.avoids_leading)
+        for failing_peers_item in self.failing_peers:
+            protobuf.write_text(out, 15, failing_peers_item)
+        if self.broken_links:
+            protobuf.write_uint32(out, 16, self.broken_links)
         return out.getvalue()
 
     @staticmethod
@@ -370,6 +380,11 @@ class HeartbeatRequest(protobuf.Message):
                 decoded.called_address = reader.text()
             elif tag == 112:
                 decoded.avoids_leading = reader.boolean()
+            elif tag == 122:
+                reader.count_part()
+                decoded.failing_peers.append(reader.text())
+            elif tag == 128:
+                decoded.broken_links = reader.uint32()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -430,10 +445,12 @@ class HeartbeatResponse(protobuf.Message):
         "acks",
         "address",
         "callable_instead",
+        "link_broken",
         "lives",
         "map",
         "message",
         "progress",
+        "reached_peers",
         "round",
         "stamp",
         "state",
@@ -455,6 +472,8 @@ class HeartbeatResponse(protobuf.Message):
         lives: list[int] | None = None,
         address: str = "",
         callable_instead: list[str] | None = None,
+        reached_peers: list[str] | None = None,
+        link_broken: bool = False,
         map: members_pb2.ClusterMap | None = None,
     ) -> None:
         self.message = message
@@ -466,6 +485,8 @@ class HeartbeatResponse(protobuf.Message):
         self.lives: list[int] = [] if lives is None else lives
         self.address = address
         self.callable_instead: list[str] = [] if callable_instead is None else callable_instead
+        self.reached_peers: list[str] = [] if reached_peers is None else reached_peers
+        self.link_broken = link_broken
         self.map = map
 
     def encode(self) -> bytes:
@@ -487,6 +508,10 @@ class HeartbeatResponse(protobuf.Message):
             protobuf.write_text(out, 12, self.address)
         for callable_instead_item in self.callable_instead:
             protobuf.write_text(out, 13, callable_instead_item)
+        for reached_peers_item in self.reached_peers:
+            protobuf.write_text(out, 14, reached_peers_item)
+        if self.link_broken:
+            protobuf.write_boolean(out, 15, self.link_broken)
         if self.map is not None:
             protobuf.write_blob(out, 30, self.map.SerializeToString())
         return out.getvalue()
@@ -525,6 +550,11 @@ class HeartbeatResponse(protobuf.Message):
             elif tag == 106:
                 reader.count_part()
                 decoded.callable_instead.append(reader.text())
+            elif tag == 114:
+                reader.count_part()
+                decoded.reached_peers.append(reader.text())
+            elif tag == 120:
+                decoded.link_broken = reader.boolean()
             elif tag == 242 and decoded.map is None:
                 decoded.map = members_pb2.ClusterMap.FromString(reader.blob())
             else:

@@ -364,7 +364,7 @@ class Heartbeats:
         """Add the fields that only a full heartbeat has."""
         request.progress = self._progress()
         request.state = self._own_state()
-        self._detector.reachability.fill_request(peer, request)
+        self._detector.reachability.fill_request(peer, request, self._driver.time())
         if peer not in self._introduced:
             request.lives.extend(self._boot_ids)
 

@@ -1,4 +1,4 @@
-"""Moves leaderships to the best replicas, and away from a node that is full, degraded or unreachable."""
+"""Moves leaderships to the best replicas, and away from a node that is full, degraded or badly connected."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class LeaderBalancer(Subsystem):
     def __post_init__(self) -> None:
         self._next_at: Seconds = self.driver.time() + BALANCE_INTERVAL
         self._alarms = 0
-        """The number of reasons to act at once: this node's verdict, and each peer that cannot call it."""
+        """The number of reasons to act at once: this node's verdict, and each of its faulty links."""
 
     def tick(self) -> None:
         """Start the leadership transfers that are due. `every_second` would be late in a paused process."""
@@ -46,6 +46,7 @@ class LeaderBalancer(Subsystem):
         alarms = (self.detector.degradation.cause is not None) + sum(
             bool(link.callable_instead) for link in links
         )
+        alarms += self.detector.reachability.broken_links(self.me, now)
         if now >= self._next_at or alarms > self._alarms:
             self._next_at = now + BALANCE_INTERVAL
             self._balance(now)
@@ -58,8 +59,9 @@ class LeaderBalancer(Subsystem):
         for member in cluster_map.members:
             report = self.detector.degradation.report_of(member.name)
             is_outside = cluster_map.leader_zone not in ("", member.zone)
+            broken_links = self.detector.reachability.broken_links(member.name, self.driver.time())
             ranks[member.name] = Rank(
-                bool(report.degraded), member.cordoned, report.recently_degraded, is_outside
+                bool(report.degraded), member.cordoned, broken_links, report.recently_degraded, is_outside
             )
         return ranks
 

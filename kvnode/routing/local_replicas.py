@@ -60,6 +60,8 @@ class LocalReplicas(Subsystem):
     locks: LockWaitQueue
     is_responsive: Callable[[NodeName], bool]
     """A predicate that is False for a peer that the failure detector suspects."""
+    reached_only_by_others: Callable[[], list[NodeName]]
+    """Returns the peers that this node cannot call although other nodes can."""
 
     def __post_init__(self) -> None:
         self._times = self.driver.times
@@ -114,6 +116,8 @@ class LocalReplicas(Subsystem):
 
     def describe_unreachable(self, replica: Replica) -> str:
         """Return a suffix for error messages, such as ": n2, n3 are not responding", or an empty string."""
+        if names := [name for name in self.reached_only_by_others() if name in replica.raft.voters]:
+            return f": {self.me} cannot reach {', '.join(names)}, although other nodes can (see kvctl health)"
         names = self.unreachable_voters(replica)
         return f": {', '.join(names)} {'are' if len(names) > 1 else 'is'} not responding" if names else ""
 

@@ -246,9 +246,8 @@ class RouterHarness:
         planner = Planner("1", self.map, self.replicas, locks, self._is_healthy, driver.time)
         forwarder = Forwarder("1", self.map, self.relay, self.deadlines, driver.time)
         local = LocalReplicas(
-            "1", driver, self.replicas, proposer, read_indexes, responses, locks, lambda peer: True
+            "1", driver, self.replicas, proposer, read_indexes, responses, locks, lambda peer: True, list
         )
-        work_queue = WorkQueue(self.loop, WorkMeter())
         return Services(
             driver=driver,
             deadlines=self.deadlines,

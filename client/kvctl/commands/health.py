@@ -173,6 +173,17 @@ def _address_problems(
             f"{name} is running, but {', '.join(names)} cannot reach it at {address}: "
             "check its firewall, port mapping and node.advertise"
         )
+    links = {
+        (min(name, peer), max(name, peer))
+        for name, status in successes(responses).items()
+        for peer in status.broken_links
+        if peer not in status.unreachable_peers
+    }
+    problems.extend(
+        f"the link between {one} and {other} is broken, so both avoid leading: "
+        "check the firewalls and routes between them"
+        for one, other in sorted(links)
+    )
     return problems
 
 

@@ -1,8 +1,12 @@
-"""Detects one-way connectivity between nodes from their heartbeats.
+"""Detects one-way connectivity and broken links between nodes from their heartbeats.
 
 A firewall rule, a dead port mapping or a wrong address stops calls in one direction only. The affected node
 still calls its peers, so they do not suspect it and it keeps its leaderships, although no request reaches it.
 Its peers see the fault, because its heartbeats arrive while theirs fail. They report that in their responses.
+
+A link is *broken* if one node cannot call another while a third one can. Both ends may still have a majority,
+but a transaction needs calls between the leaders of its shards. A node therefore asks its peers about the
+nodes that it fails to call. No peer reaches a dead node, so its links do not count as broken.
 
 This module does no I/O and reads no clock. Its results influence only which node leads and which address is
 called. No guarantee about data depends on them.
@@ -16,6 +20,7 @@ from math import inf
 from typing import Final
 
 from kvnode.codec.messages import HeartbeatRequest, HeartbeatResponse, Message
+from kvnode.protocol.failure_detection.degradation import HOLD_MAX, HOLD_MIN
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.types import NodeName, Seconds
 
@@ -50,6 +55,18 @@ class Link:
     """True if the peer reports that a majority cannot call it."""
     callable_instead: tuple[NodeName, ...] = ()
     """If the peer cannot call this node: the nodes that it can call, itself included. Otherwise empty."""
+    vouched_at: Seconds = -inf
+    """The last time at which another node reached the peer, if the peer has not answered this node since."""
+    vouched_since: Seconds = inf
+    """The time since which such reports have been arriving without a gap."""
+    broken_until: Seconds = -inf
+    """The time until which the link counts as broken. That is `hold` after it last was."""
+    hold: Seconds = HOLD_MIN
+    """It doubles with each relapse, so that leaderships do not follow a flapping link."""
+    is_reported_broken: bool = False
+    """True if the peer counts its link to this node as broken."""
+    broken_links: int = 0
+    """The number of broken links that the peer reports for itself."""
 
 
 class Reachability:
@@ -72,11 +89,15 @@ class Reachability:
         """Add the links of new members and drop those of removed members."""
         self.links = {name: self.links.get(name) or Link() for name in peers}
 
-    def fill_request(self, peer: NodeName, request: HeartbeatRequest) -> None:
+    def fill_request(self, peer: NodeName, request: HeartbeatRequest, now: Seconds) -> None:
         """Add this node's address and reachability to a heartbeat for `peer`."""
         request.address = self.address
         request.called_address = self.links[peer].other_address
         request.avoids_leading = self.avoids_leading
+        request.failing_peers.extend(
+            [name for name, link in self.links.items() if link.is_failing and name != peer]
+        )
+        request.broken_links = self.broken_links(self._me, now)
 
     def on_request(
         self, header: Message, request: HeartbeatRequest, response: HeartbeatResponse, now: Seconds
@@ -93,6 +114,9 @@ class Reachability:
             link.calling_since = now
         link.called_at = now
         link.avoids_leading = request.avoids_leading
+        link.broken_links = request.broken_links
+        response.reached_peers.extend([name for name in request.failing_peers if self._answers(name, now)])
+        response.link_broken = now < link.broken_until
         if request.called_address and request.called_address == self.address:
             self.is_address_confirmed = True
         response.address = self.address
@@ -112,6 +136,23 @@ class Reachability:
         link.is_failing = False
         link.one_way_since = inf
         link.callable_instead = tuple(response.callable_instead)
+        link.vouched_at = -inf
+        link.is_reported_broken = response.link_broken
+        for name in response.reached_peers:
+            other = self.links.get(name)
+            if other is not None and other.is_failing:
+                self._on_vouched(other, sent_at)
+
+    def _on_vouched(self, link: Link, now: Seconds) -> None:
+        if now - link.vouched_at > self._established_patience:
+            link.vouched_since = now
+        link.vouched_at = max(link.vouched_at, now)
+        if now - link.vouched_since < PATIENCE_S_MIN:
+            return
+        if now > link.broken_until:
+            is_relapse = now < link.broken_until + HOLD_MAX
+            link.hold = min(HOLD_MAX, 2 * link.hold) if is_relapse else HOLD_MIN
+        link.broken_until = now + link.hold
 
     def on_failure(self, peer: NodeName, sent_at: Seconds) -> None:
         """Record that the heartbeat that was sent at `sent_at` was refused or not answered."""
@@ -119,6 +160,7 @@ class Reachability:
         link.failed_at = sent_at
         link.is_failing = True
         link.callable_instead = ()
+        link.is_reported_broken = False
 
     @staticmethod
     def _on_heard(link: Link, incarnation: int, advertised: str) -> None:
@@ -141,6 +183,33 @@ class Reachability:
         is_established = link.answered_at > link.calling_since
         return link.called_at - link.one_way_since >= (
             self._established_patience if is_established else self.patience
+        )
+
+    def _answers(self, peer: NodeName, now: Seconds) -> bool:
+        link = self.links.get(peer)
+        return (
+            link is not None and not link.is_failing and now - link.answered_at <= self._established_patience
+        )
+
+    def reached_only_by_others(self, now: Seconds) -> list[NodeName]:
+        """Return the peers that this node cannot call at the moment, although another node can."""
+        return [
+            name for name, link in self.links.items() if now - link.vouched_at <= self._established_patience
+        ]
+
+    def broken_peers(self, now: Seconds) -> list[NodeName]:
+        """Return those of `reached_only_by_others` whose link already counts as broken."""
+        return [name for name in self.reached_only_by_others(now) if now < self.links[name].broken_until]
+
+    def broken_links(self, node: NodeName, now: Seconds) -> int:
+        """Return the number of a node's links that are broken in either direction, or were so recently.
+
+        Only the node itself counts them, so its peers cannot disagree about who should lead.
+        """
+        if node != self._me:
+            return self.links[node].broken_links if node in self.links else 0
+        return len(
+            [link for link in self.links.values() if link.is_reported_broken or now < link.broken_until]
         )
 
     def better_leaders(self, voters: Configuration) -> list[NodeName]:

@@ -13,13 +13,14 @@ class Rank(NamedTuple):
 
     is_degraded: bool = False
     is_cordoned: bool = False
+    broken_links: int = 0
     was_degraded: bool = False
     is_outside_leader_zone: bool = False
 
     @property
     def is_avoided(self) -> bool:
         """True if the node should give up its leaderships without delay."""
-        return self.is_degraded or self.is_cordoned or self.was_degraded
+        return self.is_degraded or self.is_cordoned or self.broken_links > 0 or self.was_degraded
 
 
 def best_leader(
