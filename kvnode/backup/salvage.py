@@ -11,6 +11,7 @@ client's retries may follow it, and later entries may depend on it, as a decisio
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -35,11 +36,12 @@ from kvnode.runtime.wal_replay import Identity, Recovered
 from kvnode.shard.expiry import EXPIRING, LEASED
 from kvnode.shard.failed_entry import MarkEntry, command_name, describe_entry, failure_in
 from kvnode.shard.row_layout import DATA, META
+from kvnode.shard.row_validation import META_FIELDS
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.transaction_table import Prepared, TxnOutcome
 from kvnode.storage.long_keys import LINK_SIZE_BYTES, ROOT_SIZE_BYTES
 from kvnode.storage.memtable import Table
-from kvnode.storage.store import Store, successor
+from kvnode.storage.store import LmdbStore, Store, successor
 from kvnode.types import Entry, Hlc, Index, Shard, Txn
 
 
@@ -54,6 +56,50 @@ class SurvivingDataDir(NamedTuple):
     """The keys of the corrupt rows in each shard. The store treats these rows as absent."""
     problems: Sequence[str] = ()
     """Other problems found in the directory, as sentences for the loss report."""
+
+
+class _Side(NamedTuple):
+    """What one side of a shard contains. The greater of two sides is more likely to be the active one."""
+
+    has_all_keys: bool = False
+    applied: Index = 0
+    rows: int = 0
+
+
+def guess_sides(store: LmdbStore, shards: int, path: str) -> list[str]:
+    """Choose each shard's side if the store has lost that record. Return sentences for the loss report."""
+    if store.are_sides_known:
+        return []
+    store.skip_corrupt_rows()
+    report = [f"{path}: the rows that locate its shards are lost, so the salvage has searched for them."]
+    flagged = []
+    for shard in range(shards):
+        store.assume_sides([])
+        first = _read_side(store, shard)
+        store.assume_sides([shard])
+        second = _read_side(store, shard)
+        if second > first:
+            flagged.append(shard)
+        if any(first) and any(second):
+            report.append(
+                f"Shard {shard} has two copies in {path}, because a snapshot was replacing it. The salvage "
+                "guesses that the newest complete copy is the right one. Keys may be missing or outdated."
+            )
+    store.assume_sides(flagged)
+    return report
+
+
+def _read_side(store: Store, shard: Shard) -> _Side:
+    """Describe a side. One that is partly written lacks META, and one that is partly swept lacks keys."""
+    try:
+        rows, _ = store.count(shard, DATA, successor(DATA), sys.maxsize)
+        meta = store.get(shard, META)
+    except Corrupt:
+        return _Side()
+    if meta is None:
+        return _Side(rows=rows)
+    applied, *_, keys, tombstones = META_FIELDS.unpack_from(meta)
+    return _Side(rows >= keys + tombstones, applied, rows)
 
 
 class _Replayed(ReplayedLog):

@@ -17,6 +17,9 @@ from kvnode.shard.replica import Replica
 from kvnode.storage.store import Row
 from kvnode.types import NodeName, Seconds, Shard
 
+WAITING_AFTER: Seconds = 2.0
+"""A transfer that has sent no row for this long is waiting for its follower, for an unknown time."""
+
 
 @dataclass(eq=False)
 class _Transfer:
@@ -25,13 +28,15 @@ class _Transfer:
     shard: Shard
     to: NodeName
     began: Seconds
+    read_at: Seconds
     rows_estimated: int
     rows: int = 0
     size_bytes: int = 0
     is_sent: bool = False
 
-    def count(self, rows: Iterable[Row]) -> Iterator[Row]:
+    def count(self, rows: Iterable[Row], clock: Callable[[], Seconds]) -> Iterator[Row]:
         for row in rows:
+            self.read_at = clock()
             self.rows += 1
             self.size_bytes += len(row[0]) + len(row[1])
             yield row
@@ -40,7 +45,8 @@ class _Transfer:
     def status(self, now: Seconds) -> cluster_pb2.SnapshotStatus:
         elapsed_ms = int((now - self.began) * 1000)
         rows_left = self.rows_estimated - self.rows
-        can_estimate = self.rows > 0 and rows_left > 0 and not self.is_sent
+        is_waiting = not self.is_sent and now - self.read_at >= WAITING_AFTER
+        can_estimate = self.rows > 0 and rows_left > 0 and not self.is_sent and not is_waiting
         return cluster_pb2.SnapshotStatus(
             shard=self.shard,
             follower=self.to,
@@ -50,6 +56,7 @@ class _Transfer:
             elapsed_ms=elapsed_ms,
             remaining_ms=elapsed_ms * rows_left // self.rows if can_estimate else None,
             installing=self.is_sent,
+            waiting=is_waiting,
         )
 
 
@@ -63,10 +70,11 @@ class SnapshotProgress:
     @contextmanager
     def track(self, to: NodeName, replica: Replica, rows: Iterable[Row]) -> Iterator[Iterable[Row]]:
         """Report a snapshot until the context ends. Its progress is how far the returned rows were read."""
-        transfer = _Transfer(replica.shard, to, self._clock(), _estimate_rows(replica))
+        now = self._clock()
+        transfer = _Transfer(replica.shard, to, now, now, _estimate_rows(replica))
         self._transfers.append(transfer)
         try:
-            yield transfer.count(rows)
+            yield transfer.count(rows, self._clock)
         finally:
             self._transfers.remove(transfer)
 

@@ -282,9 +282,6 @@ class Snapshots:
             if isinstance(error, OutOfSpace):
                 self._pause(incoming, sender)
             return self._response(request, replica, success=False)
-        except DiskFailed as error:
-            self.driver.fatal(error)
-            raise
         finally:
             incoming.handlers -= 1
             incoming.active_at = self.driver.loop.time()
@@ -318,10 +315,16 @@ class Snapshots:
             # A flush waits for the store thread, so the step must not pause while one is running.
             return self.pacer.on_thread(rows, lambda: is_urgent or self.flusher.lock.locked())
 
-        await self.store_worker.submit(
-            incoming.write, self.disk, self.store, incoming.take(), request.done, pace
-        )
+        write = partial(incoming.write, self.disk, self.store, incoming.take(), request.done, pace)
+        step = asyncio.ensure_future(self.store_worker.submit(write))
+        step.add_done_callback(self._on_step_done)
+        await asyncio.shield(step)
         return self._may_write(incoming)
+
+    def _on_step_done(self, step: asyncio.Future[None]) -> None:
+        """Stop the node after a failed sync, even if the sender has cancelled the RPC (invariant 8)."""
+        if not step.cancelled() and isinstance(error := step.exception(), DiskFailed):
+            self.driver.fatal(error)
 
     def _may_write(self, incoming: IncomingSnapshot) -> bool:
         """Return True if the transfer owns its shard's inactive side. This may change at every `await`."""

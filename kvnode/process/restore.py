@@ -16,7 +16,7 @@ from pathlib import Path
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
 from kvcommon.backup_format import BackupFile, InvalidBackup, encode_backup
 from kvnode.backup import restore as restoring
-from kvnode.backup.salvage import Salvage, SurvivingDataDir
+from kvnode.backup.salvage import Salvage, SurvivingDataDir, guess_sides
 from kvnode.config.fields import MIB
 from kvnode.config.settings import Config, ConfigError
 from kvnode.errors import Corrupt, UnusableDirectory
@@ -200,7 +200,9 @@ def _open_data_dir(path: str, stack: ExitStack) -> SurvivingDataDir:
         raise UnusableDirectory(
             f"{path} belongs to no cluster, judging by the readable part of its WAL: omit this directory"
         )
-    store = stack.enter_context(closing(LmdbStore(os.path.join(path, STORE_NAME), MIB, is_read_only=True)))
+    store = LmdbStore(os.path.join(path, STORE_NAME), MIB, is_read_only=True, may_lack_sides=True)
+    stack.callback(store.close)
+    losses += guess_sides(store, recovered.identity.shards, path)
     skipped = store.skip_corrupt_rows()
     for shard in range(recovered.identity.shards):
         deque(store.scan(shard, b"", None), maxlen=0)

@@ -76,9 +76,11 @@ class Sweeper(Subsystem):
             self._waiters -= 1
 
     def _pace(self, rows: Iterable[Row]) -> Iterable[Row]:
-        return self._pacer.on_thread(
-            rows, lambda: self._waiters > 0 or self._space.is_full or self._flusher.lock.locked()
-        )
+        return self._pacer.on_thread(rows, self._is_urgent)
+
+    def _is_urgent(self) -> bool:
+        is_space_wanted = self._space.is_full or self._space.wants_inactive_bytes
+        return is_space_wanted or self._waiters > 0 or self._flusher.lock.locked()
 
     async def _run(self) -> None:
         while self._swept:

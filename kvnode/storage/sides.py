@@ -6,7 +6,8 @@ arriving or rows that await deletion. The root of one side is the shard number, 
 A shard's local rows have a third root, because a full node has no room to copy them from side to side.
 
 Invariants:
-- The record is stored twice, so that a corrupt row never makes the store read, or delete, the wrong side.
+- The record is stored on two pages, so that a corrupt sector never makes the store read, or delete, the wrong
+  side.
 - A corrupt key stays between the same two rows until its side is inactive. Only there does it reveal that a
   row is missing.
 """
@@ -18,6 +19,8 @@ from contextlib import contextmanager
 from itertools import islice, pairwise
 from typing import Any
 
+import lmdb
+
 from kvnode.errors import RESTORE_ADVICE, Corrupt
 from kvnode.storage import checksums
 from kvnode.storage.long_keys import CHILD_FLAG, LINK_SIZE_BYTES, SIDE_FLAG, children_prefix, end_of
@@ -25,32 +28,35 @@ from kvnode.storage.store_copy import Pace, Row
 from kvnode.storage.store_reader import seek
 from kvnode.types import Shard
 
-RECORD_KEYS = (b"\xff\xfesides 1", b"\xff\xfesides 2")
+RECORD_KEYS = (b"\xff\xfesides 1", b"\xff\xfesides 5")
 """The keys of the record's copies, outside all shards. The value is a version (u64) and shards (u16 each)."""
+FILLER_KEYS = (b"\xff\xfesides 2", b"\xff\xfesides 3", b"\xff\xfesides 4")
+"""The keys of the rows between the copies, which together are larger than a page."""
 _ROW_SIZE_BYTES_MIN = 20
 """The least space that a row takes in a page, with its checksums and LMDB's header."""
 
 
-def read_record(cursor: Any, directory: str) -> tuple[int, list[Shard]]:
-    """Return the record's version and its shards, which are 0 and none if no shard has switched sides.
-
-    The record is written before any row of a flagged side, so such a row proves that it must exist.
-    """
+def read_record(env: Any, directory: str) -> tuple[int, list[Shard]]:
+    """Return the record's version and its shards, which are 0 and none if no shard has switched sides."""
     copies = []
-    corrupt_rows = 0
-    is_on_row = seek(cursor, RECORD_KEYS[0], False)
-    while is_on_row:
-        key, stored = cursor.item()
-        if key in RECORD_KEYS and checksums.is_intact(key, stored):
-            copies.append(stored[: -checksums.SIZE_BYTES])
-        elif key in RECORD_KEYS or not checksums.is_key_intact(key, stored):
-            corrupt_rows += 1
-        elif key > RECORD_KEYS[-1]:
-            break
-        is_on_row = cursor.next()
-    if not copies and (
-        corrupt_rows >= len(RECORD_KEYS) or any(root & SIDE_FLAG for root in roots_in_use(cursor))
-    ):
+    has_corrupt_page = False
+    for key in RECORD_KEYS:
+        try:
+            with env.begin() as txn:
+                stored = txn.get(key, b"")
+        except (lmdb.CorruptedError, lmdb.PageNotFoundError):
+            has_corrupt_page = True
+        else:
+            if checksums.is_intact(key, stored):
+                copies.append(stored[: -checksums.SIZE_BYTES])
+    must_exist = has_corrupt_page
+    # A cursor must not step onto a corrupt page, because LMDB would abort the process.
+    if not has_corrupt_page and (len(copies) < len(RECORD_KEYS) or copies[0] != copies[1]):
+        with env.begin() as txn, txn.cursor() as cursor:
+            copies, has_filler = _search_record(cursor)
+            # The record is written before any row of a flagged side.
+            must_exist = has_filler or any(root & SIDE_FLAG for root in roots_in_use(cursor))
+    if must_exist and not copies:
         raise Corrupt(
             f"the store in {directory} is corrupt: the rows that locate its shards are lost. "
             "The other replicas continue without this node. Check the disk; " + RESTORE_ADVICE,
@@ -61,22 +67,42 @@ def read_record(cursor: Any, directory: str) -> tuple[int, list[Shard]]:
     return int.from_bytes(value[:8]), [int.from_bytes(value[at : at + 2]) for at in range(8, len(value), 2)]
 
 
-def write_record(cursor: Any, version: int, shards: Iterable[Shard]) -> None:
+def _search_record(cursor: Any) -> tuple[list[bytes], bool]:
+    """Return all intact copies, even those that a corrupt key hides, and whether there is a filler."""
+    copies = []
+    has_filler = False
+    is_on_row = seek(cursor, RECORD_KEYS[0], False)
+    while is_on_row:
+        key, stored = cursor.item()
+        if key in RECORD_KEYS and checksums.is_intact(key, stored):
+            copies.append(stored[: -checksums.SIZE_BYTES])
+        elif key in FILLER_KEYS:
+            has_filler = True
+        elif key > RECORD_KEYS[-1] and checksums.is_key_intact(key, stored):
+            break
+        is_on_row = cursor.next()
+    return copies, has_filler
+
+
+def write_record(cursor: Any, version: int, shards: Iterable[Shard], page_bytes: int) -> None:
     """Write both copies of the record."""
+    for key in FILLER_KEYS:
+        cursor.put(key, checksums.append_checksums(key, bytes(page_bytes // 3)), overwrite=False)
     value = version.to_bytes(8) + b"".join(shard.to_bytes(2) for shard in shards)
     for key in RECORD_KEYS:
         cursor.put(key, checksums.append_checksums(key, value))
 
 
 def roots_in_use(cursor: Any) -> Iterator[int]:
-    """Yield the roots that have rows. A corrupt key may hide some of them."""
+    """Yield the roots that have a row with an intact key."""
     root = 0
-    while root < CHILD_FLAG and cursor.set_range(root.to_bytes(2)):
-        key, stored = cursor.item()
-        found = int.from_bytes(key[:2])
-        if root <= found < CHILD_FLAG and checksums.is_key_intact(key, stored):
-            root = found
-            yield root
+    while seek(cursor, root.to_bytes(2), False):
+        first = root.to_bytes(2)
+        keys = (row[0] for row in cursor.iternext() if row[0] >= first and checksums.is_key_intact(*row))
+        root = int.from_bytes(next(keys, CHILD_FLAG.to_bytes(2))[:2])
+        if root >= CHILD_FLAG:
+            return
+        yield root
         root += 1
 
 
@@ -90,9 +116,11 @@ def prefixes_of(root: bytes) -> tuple[bytes, bytes]:
     return children_prefix(int.from_bytes(root)), root
 
 
-def bounds_of(root: bytes) -> list[bytes]:
-    """Return the positions at which a side adjoins other rows."""
-    return [bound for prefix in prefixes_of(root) for bound in (prefix, end_of(prefix))]
+def clear_edges(cursor: Any, root: bytes, page_bytes: int) -> None:
+    """Delete the corrupt keys at the edges of an inactive side. They would fail the reads next to it."""
+    for prefix in prefixes_of(root):
+        for bound in (prefix, end_of(prefix)):
+            reorder_corrupt_keys(cursor, bound, page_bytes, root)
 
 
 @contextmanager
@@ -189,8 +217,12 @@ def reorder_corrupt_keys(cursor: Any, bound: bytes, page_bytes: int, dropped: by
             cursor.next()
             continue
         stored = cursor.value()
+        root = checksums.root_of(key, stored)
+        if root == checksums.UNKNOWN_ROOT:
+            cursor.next()  # A new key could assign an active row to the inactive side next to it.
+            continue
         cursor.delete()
-        if checksums.root_of(key, stored).to_bytes(2) != dropped:
+        if root.to_bytes(2) != dropped:
             first = checksums.prefix_of(key, stored).to_bytes(2) + b"\0"
             is_first = previous < first and (first < cursor.key() or not cursor.key())
             moved.append((first if is_first else _key_after(previous), stored))

@@ -21,6 +21,7 @@ from __future__ import annotations
 import errno
 import os
 import sys
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
@@ -54,7 +55,7 @@ READERS_MAX = 64
 FULL_SIZE_BYTES = 1024 * 1024
 """A disk with less free space counts as full, because a short write has used up what was left."""
 IO_ERRORS_MAX = 8
-"""The number of transactions in a row that may fail with EIO although the disk has space afterwards."""
+"""The number of times in a row that a job may fail with EIO although the disk has space afterwards."""
 REPACK_AFTER_SHARE = 1 / 32
 """The share of rows that must be deleted before a repack is worth a pass over the whole store."""
 COLD_FILE_BYTES_MIN = 32 * 1024 * 1024
@@ -64,6 +65,8 @@ READ_AHEAD_BYTES = 128 * 1024
 _SCRATCH_KEY = b"\xff\xfescratch"
 """A key outside all shards. Writing it forces a commit that changes no shard."""
 Row = tuple[bytes, bytes]
+_Job = tuple[str, Shard | None]
+"""The kind of a transaction and a shard that it writes. A retry has the same job."""
 
 
 class StoreUsage(NamedTuple):
@@ -207,17 +210,19 @@ class LmdbStore:
         budget: IoBudget | None = None,
         *,
         is_read_only: bool = False,
+        may_lack_sides: bool = False,
     ) -> None:
         """Open the store, creating it if necessary, and undo a commit that a crash has interrupted.
 
         With `is_read_only`, nothing is created and no lock is taken, so the node must not be running.
+        With `may_lack_sides` too, the store opens even if its active sides are unknown (see `assume_sides`).
         """
         if not is_read_only:
             os.makedirs(directory, exist_ok=True)
             remove_copies(os.fspath(directory))
         self._directory = os.fspath(directory)
         self._failed: str | None = None
-        self._io_errors = 0
+        self._io_errors: Counter[_Job] = Counter()
         self._copy: StoreCopy | None = None
         self._used_bytes_before: int | None = None
         """Set while a commit is being synced. Until it returns, its rows still count in a memtable."""
@@ -269,7 +274,13 @@ class LmdbStore:
         self.scan = self._reader.scan
         self.count = self._reader.count
         self._page_bytes: int = self._env.stat()["psize"]
-        self._read_sides()
+        self.are_sides_known = False
+        try:
+            self._read_sides()
+        except (Corrupt, DiskFailed):
+            if not (is_read_only and may_lack_sides):
+                self.close()
+                raise
         # Deletes before the restart are unknown, so assume the worst.
         self._deleted_rows: int = self._env.stat()["entries"]
         if not is_read_only:
@@ -281,18 +292,31 @@ class LmdbStore:
                     raise OutOfSpace(f"no space to open the store in {self._directory}") from error
                 raise
             portable.sync_directory(self._directory)
+            self._clear_inactive_edges()
 
     def _read_sides(self) -> None:
         try:
+            self._sides_version, self._flagged = sides.read_record(self._env, self._directory)
+            self._reader.set_flagged(self._flagged)
+            self.are_sides_known = True
             with self._env.begin() as txn, txn.cursor() as cursor:
-                self._sides_version, self._flagged = sides.read_record(cursor, self._directory)
                 roots = list(sides.roots_in_use(cursor))
         except lmdb.Error as error:
             raise self._reader.read_error(error) from error
-        self._reader.set_flagged(self._flagged)
         for root in roots:
             if not root & LOCAL_FLAG and root.to_bytes(2) != self._reader.root(shard_of(root)):
                 self._reader.inactive_bytes[shard_of(root)] = 0
+
+    def _clear_inactive_edges(self) -> None:
+        """Keep a corrupt inactive row from failing the reads of the start, which precede the first sweep."""
+        if shards := self.shards_with_inactive_rows:
+            with suppress(OutOfSpace), self._transaction(("open", None)) as (_, cursor):
+                for shard in shards:
+                    sides.clear_edges(cursor, sides.other_side(self._reader.root(shard)), self._page_bytes)
+
+    def assume_sides(self, flagged: list[Shard]) -> None:
+        """Read these shards from their second side, and the others from the first. Only for a salvage."""
+        self._reader.set_flagged(flagged)
 
     @property
     def _env(self) -> Any:
@@ -318,7 +342,7 @@ class LmdbStore:
 
     def commit(self, rows: Mapping[Shard, Iterable[tuple[bytes, bytes | None]]]) -> None:
         deleted_rows = 0
-        with self._transaction() as (txn, cursor):
+        with self._transaction(*(("commit", shard) for shard in rows)) as (txn, cursor):
             for shard, changes in rows.items():
                 side = self._reader.root(shard)
                 local = local_root(shard)
@@ -368,9 +392,9 @@ class LmdbStore:
 
     def stage(self, shard: Shard, rows: Iterable[Row]) -> None:
         root = sides.other_side(self._reader.root(shard))
-        with self._side_transaction(shard) as (txn, cursor):
+        with self._side_transaction("stage", shard) as (txn, cursor):
             if not self._sides_version:
-                sides.write_record(cursor, 0, [])
+                sides.write_record(cursor, 0, [], self._page_bytes)
             for prefix in sides.prefixes_of(root):
                 sides.reorder_corrupt_keys(cursor, end_of(prefix), self._page_bytes)
             with sides.page_break_after(txn, root, self._page_bytes):
@@ -381,15 +405,17 @@ class LmdbStore:
     def switch(self, shard: Shard, keeps_local: bool) -> None:
         old = self._reader.root(shard)
         flagged = sorted({*self._flagged} ^ {shard})
-        with self._side_transaction(shard) as (_, cursor):
-            # A corrupt key at an edge of the old side would fail the reads of the rows next to it.
-            for bound in sides.bounds_of(old):
-                sides.reorder_corrupt_keys(cursor, bound, self._page_bytes, old)
+        inactive_bytes = self._reader.inactive_bytes
+        active_bytes = max(0, used_bytes(self._env) - sum(inactive_bytes.values()))
+        with self._side_transaction("switch", shard) as (_, cursor):
+            sides.clear_edges(cursor, old, self._page_bytes)
             if not keeps_local:
                 sides.delete_rows(cursor, local_root(shard), sys.maxsize, self._page_bytes, iter)
             elif shard in self.corrupt_shards:
                 sides.delete_corrupt_rows(cursor, local_root(shard))
-            sides.write_record(cursor, self._sides_version + 1, flagged)
+            sides.write_record(cursor, self._sides_version + 1, flagged, self._page_bytes)
+        # The size of the old rows is unknown. They inherit that of the staged rows, as far as it is possible.
+        inactive_bytes[shard] = min(inactive_bytes[shard], active_bytes)
         self._sides_version += 1
         self._flagged = flagged
         self._reader.set_flagged(flagged)
@@ -403,7 +429,7 @@ class LmdbStore:
         except lmdb.Error as error:
             raise self._reader.read_error(error) from error
         if not is_swept:
-            with self._side_transaction(shard) as (_, cursor):
+            with self._side_transaction("sweep", shard) as (_, cursor):
                 is_swept = sides.delete_rows(cursor, root, size_bytes, self._page_bytes, pace)
         if is_swept:
             self._reader.inactive_bytes.pop(shard, None)
@@ -414,16 +440,13 @@ class LmdbStore:
         return sorted(self._reader.inactive_bytes)
 
     @contextmanager
-    def _side_transaction(self, shard: Shard) -> Iterator[tuple[lmdb.Transaction, lmdb.Cursor]]:
-        """Open a write transaction whose growth counts as inactive rows of the shard.
-
-        The size of the rows that a switch makes inactive is unknown. They inherit that of the staged rows.
-        """
+    def _side_transaction(self, kind: str, shard: Shard) -> Iterator[tuple[lmdb.Transaction, lmdb.Cursor]]:
+        """Open a write transaction whose growth counts as inactive rows of the shard."""
         if self._copy is not None:
             self.discard_compaction()
         before = used_bytes(self._env)
         try:
-            with self._transaction() as opened:
+            with self._transaction((kind, shard)) as opened:
                 yield opened
         except OutOfSpace:
             self._trim_file()
@@ -505,7 +528,7 @@ class LmdbStore:
         # LMDB merges a page only when it is less than a quarter full, so scattered deletes free few pages.
         if not after:
             self._deleted_rows = 0
-        with suppress(_NoGain), self._transaction() as (txn, cursor):
+        with suppress(_NoGain), self._transaction(("repack", None)) as (txn, cursor):
             run, after = self._read_run(cursor, after, size_bytes, pace)
             before = txn.stat()
             for key, _ in pace(run):
@@ -586,16 +609,17 @@ class LmdbStore:
         self._env.close()
 
     @contextmanager
-    def _transaction(self) -> Iterator[tuple[lmdb.Transaction, lmdb.Cursor]]:
+    def _transaction(self, *jobs: _Job) -> Iterator[tuple[lmdb.Transaction, lmdb.Cursor]]:
         """Open a write transaction that commits and syncs on exit, or aborts on an exception."""
         if self._failed is not None:
             raise DiskFailed(self._failed)
         try:
             with self._committing() as txn, txn.cursor() as cursor:
                 yield txn, cursor
-            self._io_errors = 0
+            for job in jobs:
+                del self._io_errors[job]
         except lmdb.Error as error:
-            if self._is_full(error):
+            if self._is_full(error, jobs):
                 self._release_pages()
                 raise OutOfSpace(
                     f"no space for a transaction in {self._directory}: {error}; nothing was changed"
@@ -637,22 +661,27 @@ class LmdbStore:
         with suppress(lmdb.Error), self._committing() as txn:
             txn.put(*self._stored(_SCRATCH_KEY, b""))
 
-    def _is_full(self, error: lmdb.Error) -> bool:
+    def _is_full(self, error: lmdb.Error, jobs: Iterable[_Job]) -> bool:
         """Return True if a transaction failed for lack of space.
 
         LMDB reports a short write on a full disk as EIO, not ENOSPC (`mdb_page_flush`), and another program
-        may have freed space since then. EIO therefore counts as a failure of the disk only if it repeats
-        while there is space. Mistaking a real I/O error for lack of space is harmless: the meta page still
-        points to the old tree, which a failed transaction never modifies, and the next transaction rewrites
-        all its pages. If writing the meta page itself fails, LMDB panics. A failed sync is always fatal.
+        may have freed space since then. EIO therefore counts as a failure of the disk only if the same job
+        keeps failing while there is space. The success of another job proves nothing, because it may be
+        smaller or use other pages.
+
+        Mistaking a real I/O error for lack of space is harmless: the meta page still points to the old tree,
+        which a failed transaction never modifies, and the next transaction rewrites all its pages. If writing
+        the meta page itself fails, LMDB panics. A failed sync is always fatal.
         """
         if os.strerror(errno.EIO) not in str(error):
-            self._io_errors = 0
+            self._io_errors.clear()
             is_over_quota = os.strerror(errno.EDQUOT) in str(error)
             return is_over_quota or isinstance(error, lmdb.MapFullError | lmdb.DiskError | lmdb.TxnFullError)
+        self._io_errors.update(jobs)
         status = os.statvfs(self._directory)
-        self._io_errors = 0 if status.f_bavail * status.f_frsize < FULL_SIZE_BYTES else self._io_errors + 1
-        return self._io_errors <= IO_ERRORS_MAX
+        if status.f_bavail * status.f_frsize < FULL_SIZE_BYTES:
+            self._io_errors.clear()
+        return all(count <= IO_ERRORS_MAX for count in self._io_errors.values())
 
 
 def successor(prefix: bytes) -> bytes | None:

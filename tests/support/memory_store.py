@@ -129,7 +129,9 @@ class MemoryStore:
             and key not in old
             and not (type(value) is _CorruptValue and shard in self.corrupt_shards)
         }
+        active_bytes = self._size_bytes - self.usage().inactive_bytes
         self._install_side(shard, {shard: _Rows(kept | self._values(~shard)), ~shard: _Rows(old)})
+        self._inactive_bytes[shard] = min(self._inactive_bytes[shard], active_bytes)
         self.corrupt_shards.pop(shard, None)
 
     def sweep(self, shard: Shard, size_bytes: int, pace: Pace) -> bool:

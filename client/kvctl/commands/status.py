@@ -114,7 +114,9 @@ def snapshots_table(nodes: Nodes) -> Table:
     for status in successes(nodes).values():
         for snapshot in status.snapshots:
             left = "installing" if snapshot.installing else "unknown"
-            if snapshot.HasField("remaining_ms"):
+            if snapshot.waiting:
+                left = f"waiting for {snapshot.follower}"
+            elif snapshot.HasField("remaining_ms"):
                 left = duration_text(snapshot.remaining_ms / 1000)
             rows.append(
                 [

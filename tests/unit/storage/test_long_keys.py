@@ -18,7 +18,7 @@ from kvnode.errors import CorruptRow
 from kvnode.storage import checksums
 from kvnode.storage.long_keys import path_of
 from kvnode.storage.memtable import Table
-from kvnode.storage.sides import RECORD_KEYS
+from kvnode.storage.sides import FILLER_KEYS, RECORD_KEYS
 from kvnode.storage.store import LmdbStore
 from tests.support.snapshot_rows import replace_rows
 
@@ -118,7 +118,7 @@ def test_store_agrees_with_a_sorted_dict(data: st.DataObject, pool: list[bytes])
         assert list(store.scan(0, b"", None)) == list(store.scan(2, b"", None)) == neighbour
         store.commit({shard: [(key, None) for key in pool] for shard in range(3)})
         with store._env.begin() as txn:
-            assert {*txn.cursor().iternext(values=False)} <= {*RECORD_KEYS}
+            assert {*txn.cursor().iternext(values=False)} <= {*RECORD_KEYS, *FILLER_KEYS}
 
 
 def test_keys_around_every_boundary_are_ordered_and_leave_nothing_behind(store: LmdbStore) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from itertools import product
@@ -103,6 +104,14 @@ def test_sweep_deletes_an_abandoned_transfer_in_steps(store: Store) -> None:
     assert rows_of(store) == []
 
 
+def test_small_shard_does_not_inherit_the_size_of_its_snapshot(store: Store) -> None:
+    """The node would count the new rows as inactive, and admit writes for which it has no room."""
+    store.stage(0, [(b"d%d" % number, bytes(100_000)) for number in range(10)])
+    store.switch(0, keeps_local=True)
+    usage = store.usage()
+    assert usage.used_bytes - usage.inactive_bytes >= 1_000_000
+
+
 def test_scan_that_began_before_the_switch_outlives_the_old_rows(store: Store) -> None:
     store.stage(0, NEW)
     scan = store.scan(0, b"", None)
@@ -150,8 +159,34 @@ def test_one_corrupt_copy_of_the_record_does_not_change_sides(tmp_path: Path, ke
         assert store.get(0, b"d100") == b"new 100"
 
 
-def test_store_whose_record_is_lost_does_not_open(tmp_path: Path) -> None:
+def test_copies_of_the_record_share_no_page(tmp_path: Path) -> None:
     switched(tmp_path)
+    with opened(tmp_path) as store:
+        store.begin_compaction()
+        assert store.compact(1 << 20, iter) is None
+        page_bytes = store.usage().page_bytes
+    data = (tmp_path / "data.mdb").read_bytes()
+    first, second = (data.index(key + (1).to_bytes(8)) // page_bytes for key in sides.RECORD_KEYS)
+    assert first != second
+
+
+def test_corrupt_keys_are_not_mistaken_for_a_lost_record(tmp_path: Path) -> None:
+    """The node's own rows are next to the place of the record, which this store has never had."""
+    keys = [b"event 1", b"event 2"]
+    with opened(tmp_path) as store:
+        store.commit({0: OLD, 0xFFFF: [(key, b"") for key in keys]})
+    for key in keys:
+        flip(tmp_path, key, 1)
+    with opened(tmp_path) as store:
+        assert store.get(0, b"d100") == b"old 100"
+
+
+@pytest.mark.parametrize("rows", [NEW, []], ids=["snapshot", "removal"])
+def test_store_whose_record_is_lost_does_not_open(tmp_path: Path, rows: list[Row]) -> None:
+    with opened(tmp_path) as store:
+        store.commit({0: OLD})
+        store.stage(0, rows)
+        store.switch(0, keeps_local=True)
     for key in sides.RECORD_KEYS:
         flip(tmp_path, key, 3)
     with pytest.raises(Corrupt, match="the rows that locate its shards"):
@@ -162,7 +197,7 @@ def test_store_whose_record_has_vanished_does_not_open(tmp_path: Path) -> None:
     """A corrupt page can hide both copies. The node would serve the old rows, and sweep the new ones."""
     switched(tmp_path)
     with lmdb.open(str(tmp_path)) as env, env.begin(write=True) as txn:
-        for key in sides.RECORD_KEYS:
+        for key in (*sides.RECORD_KEYS, *sides.FILLER_KEYS):
             txn.delete(key)
     with pytest.raises(Corrupt, match="the rows that locate its shards"):
         opened(tmp_path)
@@ -186,6 +221,39 @@ def test_corrupt_inactive_row_marks_no_shard_and_is_swept(tmp_path: Path, byte: 
         assert not scrubbed(store)
         sweep_all(store, 0)
         assert (scrubbed(store), rows_of(store)) == (set(), NEW)
+
+
+@pytest.mark.parametrize("row", [0, 299])
+@pytest.mark.parametrize(("byte", "mask"), [(0, 0x80), (0, 0x40), (1, 0x01), (2, 0x40), (5, 0x10)])
+@pytest.mark.parametrize("switches", [0, 1])
+def test_corrupt_key_at_an_edge_of_an_inactive_side_harms_no_shard_after_a_restart(
+    tmp_path: Path, row: int, byte: int, mask: int, switches: int
+) -> None:
+    active = [(b"d", b"active"), (b"l1", b"pending")]
+    with opened(tmp_path) as store:
+        for _ in range(switches):
+            store.switch(0, keeps_local=True)
+        store.commit({0: active, 1: active})
+        store.stage(0, OLD[:300])
+    flip(tmp_path, bytes([0x40 * (1 - switches), 0]) + b"".join(OLD[row]), byte, mask)
+    with opened(tmp_path) as store:
+        assert store.shards_with_inactive_rows == [0]
+        assert (rows_of(store, 0), rows_of(store, 1), scrubbed(store)) == (active, active, set())
+
+
+def test_zeroed_row_of_another_shard_is_not_deleted_as_inactive(tmp_path: Path) -> None:
+    """Its key looks like one of shard 0. Without the row, its own shard would silently lack a key."""
+    with opened(tmp_path) as store:
+        store.commit({0: OLD[:20], 1: OLD[:20]})
+        store.switch(0, keeps_local=True)
+    file = tmp_path / "data.mdb"
+    row = b"\0\1" + b"".join(OLD[0])
+    # LMDB's header precedes the row, and the checksums follow it.
+    file.write_bytes(re.sub(b"(?s).{8}%s.{8}" % row, bytes(len(row) + 16), file.read_bytes()))
+    with opened(tmp_path) as store:
+        sweep_all(store, 0)
+        with pytest.raises(CorruptRow):
+            list(store.scan(1, b"", None))
 
 
 @pytest.mark.parametrize("row", [0, 297, 298, 299])

@@ -8,6 +8,7 @@ import random
 import resource
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,7 @@ import pytest
 from kvcommon import portable
 from kvnode.storage import write_back
 from kvnode.storage.disk import SECTOR_SIZE_BYTES, DiskFailed, OutOfSpace
-from kvnode.storage.store import IO_ERRORS_MAX, LmdbStore
+from kvnode.storage.store import IO_ERRORS_MAX, LmdbStore, Row
 
 MIB = 1024 * 1024
 NAMES = (write_back.DATA_NAME, write_back.UNDO_NAME)
@@ -171,24 +172,46 @@ def test_commit_succeeds_if_the_disk_fills_up_before_the_copy_is_erased(
     store.commit({0: version(2).items()})
 
 
-def test_short_write_is_fatal_only_if_it_repeats_while_the_disk_has_space(store: LmdbStore) -> None:
-    """lmdb 3.0.0 reports a short write as EIO. A file size limit causes one on a disk with space."""
+def write_too_much(write: Callable[[list[Row]], None]) -> None:
+    """Cause a short write on a disk with space, by a file size limit. lmdb 3.0.0 reports it as EIO."""
+    before = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (MIB + 100, before[1]))
+    try:
+        write([(b"dlarge", bytes(MIB))])
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
-    def commit_too_much() -> None:
-        before = resource.getrlimit(resource.RLIMIT_FSIZE)
-        resource.setrlimit(resource.RLIMIT_FSIZE, (MIB + 100, before[1]))
-        try:
-            store.commit({0: [(b"large", bytes(MIB))]})
-        finally:
-            resource.setrlimit(resource.RLIMIT_FSIZE, before)
+
+@pytest.mark.parametrize("is_snapshot", [False, True])
+def test_repeated_io_error_is_fatal_although_other_transactions_succeed(
+    store: LmdbStore, is_snapshot: bool
+) -> None:
+    write = partial(store.stage, 0) if is_snapshot else lambda rows: store.commit({0: rows})
+    for _ in range(IO_ERRORS_MAX):
+        with pytest.raises(OutOfSpace, match=os.strerror(errno.EIO)):
+            write_too_much(write)
+        store.commit({0 if is_snapshot else 1: [(b"small", b"")]})
+    with pytest.raises(DiskFailed):
+        write_too_much(write)
+
+
+@pytest.mark.parametrize("is_disk_full", [False, True])
+def test_io_errors_are_forgotten_after_a_successful_retry_or_on_a_full_disk(
+    store: LmdbStore, monkeypatch: pytest.MonkeyPatch, is_disk_full: bool
+) -> None:
+    def fail() -> None:
+        with pytest.raises(OutOfSpace):
+            write_too_much(lambda rows: store.commit({0: rows}))
 
     for _ in range(2):
-        store.commit({0: [(b"small", b"")]})
         for _ in range(IO_ERRORS_MAX):
-            with pytest.raises(OutOfSpace, match=os.strerror(errno.EIO)):
-                commit_too_much()
-    with pytest.raises(DiskFailed):
-        commit_too_much()
+            fail()
+        if is_disk_full:
+            with monkeypatch.context() as patch:
+                patch.setattr("kvnode.storage.store.FULL_SIZE_BYTES", 1 << 62)
+                fail()
+        else:
+            store.commit({0: [(b"small", b"")]})
 
 
 def test_rows_count_as_used_only_when_their_commit_returns(

@@ -11,6 +11,7 @@ import pytest
 
 from kvapi.v1 import cluster_pb2
 from kvclient import AsyncClient
+from kvnode.peer.snapshot_progress import WAITING_AFTER
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.support.node_services import cluster_service
 
@@ -71,5 +72,32 @@ async def test_status_shows_a_sent_snapshot_until_it_is_installed(
         await cluster.until(lambda: follower.replicas[0].installing)
         (sent,) = await snapshots_of(cluster)
     assert sent.installing
+    assert not sent.waiting
     assert sent.sent_rows == sent.total_rows > KEYS
     assert not sent.HasField("remaining_ms")
+
+
+@on_simulated_cluster()
+async def test_status_gives_no_estimate_while_the_follower_reads_nothing(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await leave_n3_behind(cluster, kv)
+    sender = cluster.node("n1").peers.snapshots
+    is_free = asyncio.Event()
+
+    async def with_flow_control(chunks: Iterable[Any], **_: object) -> AsyncIterator[Any]:
+        """Block the stream as gRPC does, because the simulated network has no flow control."""
+        async for chunk in one_chunk_a_second(chunks):
+            yield chunk
+            await is_free.wait()
+
+    with patch.object(sender.pacer, "on_loop", with_flow_control):
+        cluster.network.heal()
+        await cluster.until(sender.progress.statuses)
+        await asyncio.sleep(WAITING_AFTER + 1)
+        (stalled,) = await snapshots_of(cluster)
+        is_free.set()
+        await asyncio.sleep(WAITING_AFTER + 1)
+        (resumed,) = await snapshots_of(cluster)
+    assert (stalled.waiting, stalled.HasField("remaining_ms")) == (True, False)
+    assert (resumed.waiting, resumed.HasField("remaining_ms")) == (False, True)

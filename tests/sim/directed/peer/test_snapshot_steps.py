@@ -8,14 +8,17 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
+from google_crc32c import value as crc32c
 
+from kvapi.v1.replication_pb2 import InstallSnapshotRequest
 from kvclient import AsyncClient
 from kvcommon.hashing import shard_of
 from kvnode import limits
 from kvnode.errors import CorruptRow
 from kvnode.peer.snapshots import PAUSE_MAX, STALLED_AFTER
 from kvnode.shard.row_layout import DATA
-from kvnode.storage.disk import RETAINED_PREFIX, OutOfSpace
+from kvnode.storage.disk import RETAINED_PREFIX, DiskFailed, OutOfSpace
+from kvnode.storage.snapshot import encode_chunks
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.peer.test_snapshot_progress import one_chunk_a_second
 
@@ -246,3 +249,45 @@ async def test_replica_that_stopped_at_a_corrupt_key_of_another_side_is_repaired
     await kv.put(KEYS[0], "1")
     await cluster.until(lambda: follower.peers.scrubber.repaired)
     assert follower.replicas[0].machine.version(KEYS[0])
+
+
+@on_simulated_cluster(shards=2)
+async def test_failed_sync_of_a_step_is_fatal_although_its_rpc_was_cancelled(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """Invariant 8."""
+    await kv.put(KEYS[0], "1")
+    follower = cluster.node("n3")
+    (data,) = encode_chunks([(b"t" * 20, b"")], 100)
+    term = follower.replicas[0].raft.term
+    chunk = InstallSnapshotRequest(term=term, last_index=10_000, data=data, crc32c=crc32c(data))
+    chunk.message.from_node = "n1"
+    error = DiskFailed("cannot sync the store")
+
+    def cancel_and_fail(*_: object) -> None:
+        rpc.cancel()
+        raise error
+
+    with (
+        patch.object(limits, "SNAPSHOT_STEP_SIZE_BYTES", 1),
+        patch.object(follower.env.store, "stage", cancel_and_fail),
+        patch.object(follower.storage.driver, "_on_fatal") as on_fatal,
+    ):
+        rpc = asyncio.ensure_future(follower.peers.snapshots.on_chunk(chunk))
+        await cluster.until(lambda: on_fatal.called, 1)
+    assert rpc.cancelled()
+    on_fatal.assert_called_once_with(error)
+    cluster.nodes["n3"].kill("the test")
+
+
+@on_simulated_cluster(shards=2)
+async def test_sweep_is_not_paced_while_its_rows_take_the_reserve(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    cluster.nodes["n3"].limit_disk(2 * (1 << 20) + 750_000)
+    await begin_snapshot(cluster, kv)
+    storage = cluster.node("n3").storage
+    is_urgent = storage.sweeper._is_urgent
+    assert not is_urgent()
+    await cluster.until(lambda: storage.space.wants_inactive_bytes and not storage.flusher.lock.locked())
+    assert is_urgent()
