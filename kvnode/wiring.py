@@ -229,7 +229,7 @@ def build_storage(
         space,
     )
     pacer = _pacer(core, COMPACTION_SHARE)
-    work_queue = WorkQueue(driver.loop, replica_set.meter)
+    work_queue = WorkQueue(driver.loop, replica_set.meter, driver.fatal)
     sweeper = Sweeper(
         driver, env.disk, env.store, env.store_worker, space, flusher, _pacer(core, SNAPSHOT_SHARE)
     )

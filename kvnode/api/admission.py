@@ -152,8 +152,8 @@ class Admitted(LongWait):
         self._connection = connection
         self.claim: Claim | None = None
         """The room for the response, once that is large."""
-        self.lacks_room = False
-        """True if the last call of `grow_response` has failed."""
+        self.refused_bytes = 0
+        """The size that the last call of `grow_response` has found no room for, or 0."""
         self._admission = admission
         self._user = user
         self._request_size_bytes = size_bytes
@@ -203,12 +203,12 @@ class Admitted(LongWait):
             return True
         if self.claim is None:
             self.claim = Claim(self._responses, self._user, self._connection)
-        self.lacks_room = not (self._waits or self.claim.grow(size_bytes))
-        return not self.lacks_room
+        self.refused_bytes = 0 if self._waits or self.claim.grow(size_bytes) else size_bytes
+        return not self.refused_bytes
 
     def on_response_dropped(self) -> None:
         """Forget the results so far, because the request will start again."""
-        self.lacks_room = False
+        self.refused_bytes = 0
         self._size_bytes = self._request_size_bytes
 
     def _count(self, size_bytes: int) -> None:

@@ -355,8 +355,11 @@ class _Request:
     def set_exception(self, error: KvnodeError, /) -> None:
         """Send the error, unless a read has stopped early because its response has found no room."""
         admitted = self._admitted
-        if admitted is not None and admitted.lacks_room and not may_write(self._request):
-            self._wait_for_room(admitted, limits.BATCH_RESPONSE_SIZE_BYTES_MAX)
+        if admitted is not None and admitted.refused_bytes and not may_write(self._request):
+            # The full size is unknown. Doubling limits both the repetitions and the unused room.
+            self._wait_for_room(
+                admitted, min(2 * admitted.refused_bytes, limits.BATCH_RESPONSE_SIZE_BYTES_MAX)
+            )
             return
         self._end(error)
         self._call.fail(error, trailers_of(self._context.timeline, self._call.headers))

@@ -18,6 +18,7 @@ from kvnode.codec.messages import (
     KeyspaceRequest,
     PutRequest,
     RangeRequest,
+    RevokeCommand,
     TxnRequest,
 )
 from kvnode.codec.protobuf import TooManyParts
@@ -80,6 +81,12 @@ def _with_library(name: str, request_class: Any) -> Method:
     return Method(name, lambda message, _: request_class.FromString(message))
 
 
+def _decode_revoke(message: bytes, parts_max: int) -> kv_pb2.RevokeRequest:
+    """Decode the request as the command with the same fields, because the library does not count parts."""
+    command = RevokeCommand.decode(message, parts_max)
+    return kv_pb2.RevokeRequest(lease=command.lease, allowed_prefixes=command.allowed_prefixes)
+
+
 METHODS: Final = (
     Method("Put", PutRequest.decode),
     Method("Get", GetRequest.decode),
@@ -92,7 +99,7 @@ METHODS: Final = (
     _with_library("Operation", kv_pb2.OperationRequest),
     _with_library("Grant", kv_pb2.GrantRequest),
     _with_library("Renew", kv_pb2.RenewRequest),
-    _with_library("Revoke", kv_pb2.RevokeRequest),
+    Method("Revoke", _decode_revoke),
     _with_library("Leases", kv_pb2.LeasesRequest),
 )
 KEYSPACE: Final = Method("Keyspace", KeyspaceRequest.decode, KEYSPACES_SERVICE)

@@ -339,7 +339,8 @@ class _Run:
 class LargeReads:
     """Gives one slice per loop iteration to the reads that need several, in turn.
 
-    While their responses exceed a memory limit together, only the largest read continues.
+    While their responses exceed a memory limit together, the largest read continues, and alternates with the
+    reads that hold nothing or whose users hold little. The other reads wait.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -347,6 +348,7 @@ class LargeReads:
         self._queue: deque[ReadKeys] = deque()
         self._held: dict[ReadKeys, None] = {}
         self._is_scheduled = False
+        self._was_largest_served = False
 
     def add(self, read: ReadKeys) -> None:
         """Queue a read for its next slice."""
@@ -379,12 +381,25 @@ class LargeReads:
         if total > min(
             limits.KEYSPACE_RESPONSES_SIZE_BYTES_MAX, max(sizes) + limits.RESPONSES_SIZE_BYTES_MAX
         ):
-            read = max(reads, key=_size_of)
+            largest = max(reads, key=_size_of)
+            modest = self._next_modest(reads) if self._was_largest_served or largest in self._held else None
+            read = largest if modest is None else modest
             if read in self._held:
                 return
+            self._was_largest_served = read is largest
         queue.remove(read)
         read.take_turn()
         self._schedule()
+
+    def _next_modest(self, reads: list[ReadKeys]) -> ReadKeys | None:
+        """Return the first queued read that holds nothing, such as a count, or whose user holds little."""
+        by_user: dict[str, int] = {}
+        for read in reads:
+            by_user[read.context.user] = by_user.get(read.context.user, 0) + read.size_bytes
+        for read in self._queue:
+            if not read.size_bytes or by_user[read.context.user] < limits.RESPONSES_SIZE_BYTES_MAX // 4:
+                return read
+        return None
 
 
 def _size_of(read: ReadKeys) -> int:

@@ -331,7 +331,8 @@ class Operation(Expiring):
         known = replica.machine.clients.look_up(request)
         if known is not None and not isinstance(known, KvnodeError):
             self.resume(partial(self.on_result, replica), answer_to_retry(known))
-        elif replica.is_leader and (txn := replica.machine.transactions.prepared_for(request)) is not None:
+            return True  # The response may still wait in the work queue.
+        if replica.is_leader and (txn := replica.machine.transactions.prepared_for(request)) is not None:
             # A follower may still have the vote of an attempt that the leader has reported as aborted.
             self.fail(
                 OutcomeUnknown(

@@ -4,13 +4,14 @@ Invariant 15: a response gets room if it fits into `limits.RESPONSES_SIZE_BYTES_
 gets room only if its connection holds little else, so a client that does not read delays only itself.
 
 Many connections could still fill the memory. At twice the limit, a capped pool therefore has room only for
-users who have no other response, and cancels the responses that their clients do not read.
+users who have no other response, and cancels the responses on connections that their clients do not read.
+An anonymous connection counts as a user, but only while few connections hold responses.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
 from typing import Final, Protocol
 
@@ -22,14 +23,19 @@ from kvnode.types import Seconds
 
 STALL_INTERVAL: Seconds = 1.0
 PROGRESS_BYTES_MIN: Final = 16 * 1024
-"""A response is stalled if its client reads fewer bytes than this in `STALL_INTERVAL`."""
+"""A connection is stalled if its client reads fewer bytes than this in `STALL_INTERVAL`.
+
+Its responses take turns, so a single one may make no progress for longer.
+"""
+ANONYMOUS_CONNECTIONS_MAX: Final = 16
+"""The connections with responses at which a full pool has no room for a further anonymous one."""
 
 
 class Sender(Protocol):
     """A call whose response waits in the transport."""
 
     @property
-    def unsent_bytes(self) -> int: ...
+    def connection_progress_bytes(self) -> int: ...
     def discard_response(self) -> None: ...
 
 
@@ -45,7 +51,7 @@ class ResponseMemory:
         self._waiting: dict[str, dict[Claim, tuple[int, Callable[[], None]]]] = {}
         """The wanted size and the callback of each waiting claim, by connection."""
         self._sending: dict[Claim, tuple[Sender, int]] = {}
-        """The responses in the transport, with their unsent bytes at the last check."""
+        """The responses in the transport, with their connection's progress at the last check."""
         self._is_scheduled = False
         self._is_checking = False
 
@@ -67,17 +73,21 @@ class ResponseMemory:
         if not self._is_checking:
             self._is_checking = True
             self._sending = {
-                each: (sender, sender.unsent_bytes) for each, (sender, _) in self._sending.items()
+                each: (sender, sender.connection_progress_bytes)
+                for each, (sender, _) in self._sending.items()
             }
             self._loop.call_later(STALL_INTERVAL, self._discard_stalled, list(self._sending))
-        return bool(claim.user) and self._by_user[claim.user] == own
+        if claim.user:
+            return self._by_user[claim.user] == own
+        other_connections = len(self._by_connection) - bool(own)
+        return self._by_connection[claim.connection] == own and other_connections < ANONYMOUS_CONNECTIONS_MAX
 
     def _discard_stalled(self, claims: list[Claim]) -> None:
         self._is_checking = False
         for claim in claims:
             if claim in self._sending:
                 sender, before = self._sending[claim]
-                if before - sender.unsent_bytes < PROGRESS_BYTES_MIN:
+                if sender.connection_progress_bytes - before < PROGRESS_BYTES_MIN:
                     sender.discard_response()
         self._schedule()
 
@@ -118,16 +128,19 @@ class ResponseMemory:
             self._loop.call_soon(self._grant)
 
     def _grant(self) -> None:
+        """Give room to all claims that fit, because every new read behind a waiting one runs twice."""
         self._is_scheduled = False
-        for connection, queue in list(self._waiting.items()):
+        turns = deque(self._waiting.items())
+        while turns:
+            connection, queue = turns.popleft()
             claim, (size_bytes, on_room) = next(iter(queue.items()))
             if self._fits(claim, size_bytes):
                 del queue[claim], self._waiting[connection]
                 if queue:
                     self._waiting[connection] = queue
+                    turns.append((connection, queue))
                 self.resize(claim, size_bytes)
                 on_room()
-                self._schedule()
 
 
 def _counted(size_bytes: int) -> int:

@@ -12,6 +12,7 @@ from functools import partial
 from typing import TypeVar
 
 from kvnode import limits
+from kvnode.invariant import InvariantViolated
 from kvnode.shard.budget import WorkMeter
 
 T = TypeVar("T")
@@ -24,9 +25,13 @@ class WorkQueue:
     not wait for all the expensive ones.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, meter: WorkMeter) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, meter: WorkMeter, on_fatal: Callable[[BaseException], None]
+    ) -> None:
+        """Create the queue. `on_fatal` halts the node if a deferred call violates an invariant."""
         self._loop = loop
         self._meter = meter
+        self._on_fatal = on_fatal
         self._start = meter.total
         """The meter's total when the node last returned to the event loop for this queue's sake."""
         self._queues: dict[tuple[str, str], deque[Callable[[], None]]] = {}
@@ -97,7 +102,12 @@ class WorkQueue:
             resume = queue.popleft()
             if queue:
                 self._queues[name] = queue
-            resume()
+            try:
+                resume()
+            except InvariantViolated as error:
+                self._on_fatal(error)
+            except Exception as error:  # A bug in one call must not strand the others.
+                self._loop.call_exception_handler({"message": "a deferred call failed", "exception": error})
             self._meter.total += 1
         self._schedule()
 

@@ -239,7 +239,7 @@ class RouterHarness:
 
     def _services(self, proposer: Proposer) -> Services:
         driver = self.driver
-        work_queue = WorkQueue(self.loop, WorkMeter())
+        work_queue = WorkQueue(self.loop, WorkMeter(), driver.fatal)
         locks = LockWaitQueue(self.loop, self._clock, proposer.check_serving, self._push, work_queue)
         responses = Responses("1", self.map, self._clock, driver.time, Degradation("1", (), {}))
         read_indexes = ReadIndexes("1", self.replicas, driver, self.relay, proposer)

@@ -294,9 +294,9 @@ class Stream(Generic[AnyConnection]):
         return self._unsent is not None
 
     @property
-    def unsent_bytes(self) -> int:
-        """The size of the queued data."""
-        return 0 if self._unsent is None else sum([len(part) for part in self._unsent])
+    def connection_progress_bytes(self) -> int:
+        """The queued data that this stream's connection has sent so far, on any stream."""
+        return self.connection.dequeued_bytes
 
     def send(self, message: bytes, compressed: int = 0, ends: bool = False) -> bool:
         """Send a message, and end the stream if `ends` is set.
@@ -367,6 +367,7 @@ class Stream(Generic[AnyConnection]):
                 return self.send_window > 0
             self.send_window -= size
             connection.send_window -= size
+            connection.dequeued_bytes += size
             budget -= size
             connection.has_sent = True
             if size == len(chunk):

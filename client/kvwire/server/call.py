@@ -330,11 +330,14 @@ class ServerCall(Stream["ServerConnection"]):
         self.connection.rate_limits.expect_late(0)
 
     def discard_response(self) -> None:
-        """Reset the stream to free its queued data. The client sees RESOURCE_EXHAUSTED."""
+        """Reset the stream to free its queued data.
+
+        The client sees INTERNAL. RESOURCE_EXHAUSTED would suggest that the call has had no effect.
+        """
         if not self.is_closed:
-            self.connection.put(frames.rst_stream(self.id, frames.ENHANCE_YOUR_CALM))
+            self.connection.put(frames.rst_stream(self.id, frames.INTERNAL_ERROR))
             self.connection.rate_limits.expect_late(0)
-            self.on_reset(frames.ENHANCE_YOUR_CALM, "the client does not read the response")
+            self.on_reset(frames.INTERNAL_ERROR, "the client does not read the response")
 
     def shut_down(self, details: str) -> None:
         """Cancel the call with UNAVAILABLE because the server's grace period has ended."""

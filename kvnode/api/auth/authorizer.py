@@ -16,7 +16,7 @@ from kvnode.api.auth import policy
 from kvnode.api.auth.policy import DENY_ALL, POLICIES
 from kvnode.api.methods import may_write
 from kvnode.api.validation.malformed import MalformedRequest
-from kvnode.codec.messages import BatchRequest
+from kvnode.codec.messages import BatchRequest, KeyspaceRequest
 from kvnode.errors import KvnodeError, OutcomeUnknown, PermissionDenied, Unauthenticated, Unavailable
 from kvnode.grpc_status import finish
 from kvnode.security.audit import CHANGE, REFUSED, WRITE
@@ -107,15 +107,14 @@ class MethodAuthorizer:
             if error is not denial:
                 self.audit_denial(denial, peer)
             raise error from None
-        if (
-            request is None
-            and caller is not before
-            and not caller.permissions.reads_all_of(before.permissions)
-        ):
-            raise Unavailable(
-                f"{caller} has lost read permissions since this stream began; "
-                "resume the watches on a new stream"
-            )
+        if caller is not before and not caller.permissions.reads_all_of(before.permissions):
+            if request is None:
+                raise Unavailable(
+                    f"{caller} has lost read permissions since this stream began; "
+                    "resume the watches on a new stream"
+                )
+            if _lists_lease_keys(request):
+                raise Unavailable(f"{caller} has lost read permissions since this request began; repeat it")
         return caller
 
     def audit_denial(self, error: KvnodeError, peer: str) -> KvnodeError:
@@ -162,6 +161,12 @@ class MethodAuthorizer:
             finish(call, self.audit_denial(error, call.protocol.peer))
             return True
         return inner(call, passed)
+
+
+def _lists_lease_keys(request: Any) -> bool:
+    """Return True if the response has keys that the leader checks against the caller's earlier prefixes."""
+    asked = request.lease_time_to_live if isinstance(request, KeyspaceRequest) else None
+    return asked is not None and asked.keys
 
 
 def _revocation_error(denial: KvnodeError, request: Any) -> KvnodeError:

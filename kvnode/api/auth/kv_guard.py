@@ -18,7 +18,7 @@ from kvnode.api.client_calls import ClientCall, WireCall
 from kvnode.api.kv_service import KvService
 from kvnode.api.methods import Method
 from kvnode.api.validation import kv
-from kvnode.codec.messages import BatchOperation, BatchRequest, BatchResponse, BatchResult
+from kvnode.codec.messages import BatchOperation, BatchRequest, BatchResponse, BatchResult, KeyspaceRequest
 from kvnode.errors import KvnodeError
 from kvnode.grpc_status import to_operation_error
 from kvnode.observability.outcomes import outcome_of
@@ -65,6 +65,11 @@ class KvGuard:
         if not self._service.admit(self._method, call, user):
             return
         request = self._method.parse(message)
+        # Only the access policy may fill this field, which goes into the log without validation.
+        if isinstance(request, KeyspaceRequest):
+            request.allowed_prefixes = []
+        elif type(request) is kv_pb2.RevokeRequest:
+            request.ClearField("allowed_prefixes")
         is_audited = self._authorizer.is_audited(caller)
         served: Call = call
         if caller is not ANONYMOUS or is_audited:

@@ -194,8 +194,7 @@ def _renew(caller: Principal, request: kv_pb2.RenewRequest) -> None:
 
 def _revoke(caller: Principal, request: kv_pb2.RevokeRequest) -> None:
     _require_lease_owner(caller, [request.lease])
-    if caller.kind == "user":
-        request.allowed_prefixes[:] = _allowed_prefixes(b"", caller.permissions.write)
+    request.allowed_prefixes[:] = _allowed_prefixes(b"", caller.permissions.write)
 
 
 def _allowed_prefixes(whole: bytes, prefixes: tuple[bytes, ...]) -> list[bytes]:

@@ -195,3 +195,38 @@ def test_shedding_ends_one_second_after_its_last_rejection() -> None:
     """A client that overloaded the server once is not penalized forever."""
     shedding = Shedding(b"", lambda now: True, 0.0)
     assert [shedding.should_reject(now) for now in (0.9, 1.8, 2.9, 3.0)] == [True, True, False, False]
+
+
+@pytest.mark.parametrize("client", [kvwire, grpc.aio])
+async def test_discarded_response_does_not_look_like_a_rejected_request(client: Any) -> None:
+    def inline(call: kvwire.ServerCall, message: bytes) -> bool:
+        call.post(bytes(3_000_000))
+        call.discard_response()
+        return True
+
+    async with served(inline, client=client) as channel:
+        with pytest.raises(grpc.aio.AioRpcError) as discarded:
+            await soon(channel.unary_unary("/a.B/One")(b""))
+        assert discarded.value.code() == grpc.StatusCode.INTERNAL
+
+
+async def test_blocked_call_sees_the_progress_of_other_calls_on_its_connection() -> None:
+    unread: asyncio.Future[kvwire.ServerCall] = asyncio.get_running_loop().create_future()
+
+    def inline(call: kvwire.ServerCall, message: bytes) -> bool:
+        if message == b"read":
+            call.respond(bytes(3_000_000))
+        else:
+            for _ in range(10):
+                call.post(bytes(100_000))
+            unread.set_result(call)
+        return True
+
+    async with served(inline) as channel:
+        stream = channel.stream_stream("/a.B/Many")()
+        await stream.write(b"unread")
+        call = await soon(unread)
+        await soon(channel.unary_unary("/a.B/One")(b"read"))
+        assert call.is_blocked
+        assert call.connection_progress_bytes >= 3_000_000
+        stream.cancel()

@@ -36,13 +36,13 @@ class Client:
     def __init__(self, claim: Claim, step_bytes: int) -> None:
         self._claim = claim
         self._step_bytes = step_bytes
-        self._left_bytes = LARGE
+        self._read_bytes = 0
         claim.keep_for(self)
 
     @property
-    def unsent_bytes(self) -> int:
-        self._left_bytes -= self._step_bytes
-        return self._left_bytes
+    def connection_progress_bytes(self) -> int:
+        self._read_bytes += self._step_bytes
+        return self._read_bytes
 
     def discard_response(self) -> None:
         self._claim.release()
@@ -60,6 +60,26 @@ async def test_many_connections_of_one_user_leave_room_for_another_user() -> Non
     fill(memory, "hostile", [str(number) for number in range(100)])
     assert memory.total == 2 * LIMIT
     assert len(fill(memory, "other", ["a", "b"])) == 1
+
+
+async def test_writes_of_one_anonymous_connection_leave_room_for_another() -> None:
+    memory = pool()
+    for _ in range(20):
+        Claim(memory, "", "slow").set(LARGE)
+    assert len(fill(memory, "", ["other", "other"])) == 1
+
+
+async def test_many_anonymous_connections_cannot_fill_the_memory() -> None:
+    connections = [str(number) for number in range(100)]
+    assert len(fill(pool(), "", connections)) == response_memory.ANONYMOUS_CONNECTIONS_MAX
+
+
+async def test_all_waiting_claims_that_fit_get_room_in_one_iteration() -> None:
+    memory = pool()
+    for _ in range(5):
+        memory.enqueue(Claim(memory, "", "a"), LARGE, lambda: None)
+    await asyncio.sleep(0)
+    assert memory.total == LIMIT
 
 
 async def test_one_huge_response_leaves_room_for_other_connections() -> None:
@@ -92,8 +112,8 @@ async def test_only_stalled_responses_are_discarded_for_a_waiting_one(
 ) -> None:
     monkeypatch.setattr(response_memory, "STALL_INTERVAL", 0)
     memory = pool()
-    held = fill(memory, "", list("abcdefgh"))
+    held = fill(memory, "user", list("abcdefgh"))
     for number, claim in enumerate(held):
         Client(claim, response_memory.PROGRESS_BYTES_MIN if number else 1)
-    await Claim(memory, "", "other").wait(LARGE, within(30))
+    await Claim(memory, "user", "other").wait(LARGE, within(30))
     assert [claim.size_bytes for claim in held] == [0] + [LARGE] * 7

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from kvapi.v1 import etcd_pb2 as pb
+from kvapi.v1 import keyspaces_pb2, keyspaces_pb2_grpc
 from kvclient import AsyncClient
 from kvnode import limits
 from kvnode.etcd.handlers import Handlers
@@ -15,7 +18,8 @@ from kvnode.etcd.session import member_id
 from kvnode.observability.recorder import LONG_POLL
 from kvnode.types import STRONG
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
-from tests.sim.directed.etcd.caller import ALL, Caller, EtcdError, create, keyspace_on
+from tests.sim.directed.etcd.caller import ALL, NAME, Caller, EtcdError, create, keyspace_on
+from tests.sim.workloads.revocation import Admin
 from tests.support.keyspaces import put_op
 
 
@@ -179,6 +183,32 @@ async def test_large_reads_share_a_memory_limit_and_a_larger_one_is_refused(
     with pytest.raises(EtcdError, match="in pages"):
         await etcd.list()
     assert (await etcd.list(limit=10, sort_order="DESCEND")).kvs[0].key == keys[-1]
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster(nodes=1)
+async def test_large_reads_of_one_user_do_not_starve_a_smaller_read_of_another(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    etcd = await create(cluster)
+    for first in range(0, 1_500, 100):
+        await etcd.call("Txn", success=[put_op(b"%05d" % (first + n), bytes(500)) for n in range(100)])
+    admin = Admin(cluster)
+    token = await admin.add_user("other", read=[b""])
+    stub: Any = keyspaces_pb2_grpc.KeyspacesStub(admin.channel("n1", "other"))
+    monkeypatch.setattr(limits, "RESPONSES_SIZE_BYTES_MAX", 400_000)
+    # Computation takes no virtual time, so the reads overlap only if each slice is delayed.
+    service: Any = cluster.node("n1").kv
+    large_reads = service._keyspaces.__self__._large_reads
+    large_reads._loop = SimpleNamespace(call_soon=partial(cluster.loop.call_later, 0.05))
+    lists = [asyncio.ensure_future(etcd.list()) for _ in range(12)]
+    await asyncio.sleep(0.01)
+    request = keyspaces_pb2.KeyspaceRequest(keyspace=NAME, range={**ALL, "keys_only": True})
+    assert len((await stub.Keyspace(request, metadata=token.metadata, timeout=10)).range.kvs) == 1_500
+    assert sum(each.done() for each in lists) <= 2
+    sizes = sorted(read.size_bytes for read in large_reads._queue)
+    assert sizes[0] == sizes[-2], "only the largest list may grow"
+    await asyncio.gather(*lists)
 
 
 @on_simulated_cluster()

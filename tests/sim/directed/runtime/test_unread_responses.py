@@ -12,12 +12,13 @@ from kvclient import AsyncClient
 from kvnode import limits
 from kvnode.codec.messages import KeyspaceChanges, KeyspaceRequest
 from kvnode.etcd import watcher
-from kvnode.runtime.response_memory import Claim, ResponseMemory
+from kvnode.runtime.response_memory import ANONYMOUS_CONNECTIONS_MAX, Claim, ResponseMemory
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.etcd.caller import create
 from tests.support.keyspaces import put_op
 
 VALUE = bytes(100_000)
+MANY = [str(number) for number in range(ANONYMOUS_CONNECTIONS_MAX)]
 GET = {"get": {"key_text": "large"}}
 READS = {
     "Get": kv_pb2.GetRequest(key_text="large"),
@@ -42,7 +43,7 @@ async def test_large_read_waits_for_room_and_a_small_one_does_not(
 ) -> None:
     await kv.put("large", VALUE)
     memory = cluster.node("n1").kv.responses
-    unread = fill(memory, ["a", "b"])
+    unread = fill(memory, MANY)
     read: Any = asyncio.ensure_future(getattr(cluster.stub("n1"), method)(READS[method], timeout=10))
     await asyncio.sleep(0.5)
     await kv.get("small")
@@ -54,11 +55,28 @@ async def test_large_read_waits_for_room_and_a_small_one_does_not(
 
 
 @on_simulated_cluster(nodes=1)
+async def test_dropped_batch_does_not_wait_for_far_more_room_than_it_needs(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await kv.put("large", VALUE)
+    unread = fill(cluster.node("n1").kv.responses, MANY)
+    read: Any = asyncio.ensure_future(cluster.stub("n1").Batch(READS["Batch"], timeout=10))
+    await asyncio.sleep(0.5)
+    for claim in unread:
+        claim.release()
+    unread[0].set(limits.RESPONSES_SIZE_BYTES_MAX)
+    memory = cluster.node("n1").kv.responses
+    await asyncio.sleep(0)
+    assert 0 < memory.total - unread[0].size_bytes < 3 * len(VALUE)
+    assert len((await read).results) == 3
+
+
+@on_simulated_cluster(nodes=1)
 async def test_batch_with_a_write_is_not_repeated_when_its_reads_find_no_room(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     await kv.put("large", VALUE)
-    fill(cluster.node("n1").kv.responses, ["a", "b"])
+    fill(cluster.node("n1").kv.responses, MANY)
     batch = kv_pb2.BatchRequest(operations=[GET, {"increment": {"key": b"count", "by": 1}}])
     read, write = (await cluster.stub("n1").Batch(batch, timeout=10)).results
     assert "have not read" in read.error.message

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
-from kvapi.v1 import backup_pb2, kv_pb2
+import pytest
+
+from kvapi.v1 import backup_pb2, keyspaces_pb2, keyspaces_pb2_grpc, kv_pb2
 from kvclient import AsyncClient
+from kvnode import limits
+from kvnode.etcd.handlers import Handlers
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.directed.etcd.caller import NAME, PREFIX, create
 from tests.sim.directed.steps import outcome
 from tests.sim.workloads.backups import backup_stub
 from tests.sim.workloads.revocation import Admin
@@ -147,3 +153,61 @@ async def test_renewal_ignores_a_key_that_its_caller_may_not_read(
     keys = [{"lease": leases[0], "key": b"secret"}, {"lease": leases[1], "key": b"guest/deleted"}]
     renewed = await stub.Renew(kv_pb2.RenewRequest(leases=leases, keys=keys), **guest)
     assert (renewed.key_changed, renewed.ended, renewed.denied) == (leases[1:], [], [])
+
+
+def keyspaces_stub(cluster: SimulatedCluster) -> Any:
+    return keyspaces_pb2_grpc.KeyspacesStub(Admin(cluster).channel("n1", "tenant"))
+
+
+@on_simulated_cluster(nodes=1)
+async def test_prefixes_that_a_client_sends_do_not_reach_the_log(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await create(cluster)
+    _, guest = await add_users(cluster, write=[PREFIX + b"a/"])
+    stub = cluster.stub("n1")
+    junk = b"chosen by the client"
+    put = keyspaces_pb2.KeyspaceRequest(keyspace=NAME, put={"key": b"a/1"}, allowed_prefixes=[junk])
+    await keyspaces_stub(cluster).Keyspace(put, **guest)
+    logs = [replica.raft.log for replica in cluster.node("n1").replicas.values()]
+    logged = b"".join(entry.data for log in logs for entry in log.slice(log.first_index, 1 << 20))
+    assert b"a/1" in logged
+    assert junk not in logged
+    lease = (await stub.Grant(kv_pb2.GrantRequest(key=b"key", ttl_ms=60_000), timeout=5)).lease
+    await stub.Put(kv_pb2.PutRequest(key=b"key", lease=lease), timeout=5)
+    assert (await stub.Revoke(kv_pb2.RevokeRequest(lease=lease, allowed_prefixes=[junk]), timeout=5)).found
+
+
+@on_simulated_cluster(nodes=1)
+async def test_revocation_with_too_many_prefixes_is_not_parsed(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    stub = cluster.stub("n1")
+    lease = (await stub.Grant(kv_pb2.GrantRequest(key=b"key", ttl_ms=60_000), timeout=5)).lease
+    request = kv_pb2.RevokeRequest(lease=lease, allowed_prefixes=[b""] * (limits.REQUEST_PARTS_MAX + 1))
+    assert await outcome(stub.Revoke(request, timeout=5)) == "INVALID_ARGUMENT"
+
+
+@on_simulated_cluster(nodes=1)
+async def test_waiting_list_of_a_leases_keys_fails_if_its_user_loses_a_prefix(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await create(cluster)
+    _, guest = await add_users(cluster, write=[PREFIX + b"a/", PREFIX + b"b/"])
+    stub = keyspaces_stub(cluster)
+
+    def call(**operation: Any) -> Any:
+        return stub.Keyspace(keyspaces_pb2.KeyspaceRequest(keyspace=NAME, **operation), **guest)
+
+    lease = (await call(lease_grant={"TTL": 60})).lease.ID
+    await call(put={"key": b"b/1", "lease": lease})
+    asked = {"ID": lease, "keys": True}
+    assert (await call(lease_time_to_live=asked)).lease_time_to_live.keys == [b"b/1"]
+    may_continue = asyncio.Event()
+    monkeypatch.setattr(Handlers, "_catch_up", lambda *_: may_continue.wait())
+    listed = asyncio.ensure_future(outcome(call(lease_time_to_live=asked)))
+    await asyncio.sleep(0.1)
+    await Admin(cluster).change(set_role={"name": "guest", "write": [PREFIX + b"a/"]})
+    may_continue.set()
+    assert await listed == "UNAVAILABLE"
+    assert await outcome(call(lease_time_to_live=asked)) == "PERMISSION_DENIED"
