@@ -5,6 +5,7 @@ These are the steps of `lock_wait_queue` that never wait. They are separate beca
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from typing import Final
 
 from kvnode import limits
@@ -25,6 +26,8 @@ class ShardQueue:
     def __init__(self, replica: Replica, work_queue: WorkQueue) -> None:
         self._work_queue = work_queue
         self._is_wake_deferred = False
+        self._deferred: list[Txn] = []
+        """The transactions that wait for room in the work queue before they join `queue`, oldest first."""
         self.replica = replica
         self.queue = LockQueue()
         self.claims = LockTable()
@@ -42,14 +45,41 @@ class ShardQueue:
         return held + claimed if claimed else held
 
     def count_ahead(self, wanted: Locks) -> int:
-        """Count the waiting transactions that conflict with `wanted`. Return 0 if the node is too busy."""
-        if not len(self.queue) or not self._work_queue.has_room_for_locks:
+        """Count the waiting transactions that conflict with `wanted`."""
+        if not len(self.queue):
             return 0
         count = self.queue.count_ahead(wanted)
         self._work_queue.charge_locks(self.queue.take_work())
         return count
 
+    def keep_place(self, me: Txn) -> None:
+        """Hold back all younger waiters until the transaction is queued, has a claim, or gives up its place.
+
+        There is no room to find out which of them conflict with it.
+        """
+        at = bisect_left(self._deferred, me)
+        if at == len(self._deferred) or self._deferred[at] != me:
+            self._deferred.insert(at, me)
+
+    def give_up_place(self, me: Txn) -> None:
+        """Undo `keep_place`, if the transaction still has its place."""
+        if self._remove_deferred(me):
+            self.wake()
+
+    def _remove_deferred(self, me: Txn) -> bool:
+        at = bisect_left(self._deferred, me)
+        if at == len(self._deferred) or self._deferred[at] != me:
+            return False
+        del self._deferred[at]
+        return True
+
+    def is_behind_deferred(self, age: Txn) -> bool:
+        """Return True if an older transaction keeps its place."""
+        return len(self._deferred) > 0 and self._deferred[0] < age
+
     def _may_proceed(self, waiter: Waiter) -> bool:
+        if self.is_behind_deferred(waiter.age):
+            return False
         locks = self.replica.machine.transactions.locks
         if waiter.blocker is not None:
             txn, held = waiter.blocker
@@ -108,6 +138,8 @@ class ShardQueue:
         """Queue a waiter, and wake it if it can proceed."""
         self.replica.waiters.for_end(self)
         self.queue.add(waiter)
+        if waiter.me is not None:
+            self._remove_deferred(waiter.me)
         self._work_queue.charge_locks(self.queue.take_work())
         self.wake()
 
@@ -151,20 +183,26 @@ class LockClaims:
         return not shard_queue.conflicts(wanted, None)
 
     def try_claim(self, replica: Replica, wanted: Locks, me: Txn) -> bool:
-        """Claim the locks for a transaction. Return False if it must wait instead."""
+        """Claim the locks for a transaction. Return False if it must wait instead.
+
+        The caller must call `release` in either case, because the transaction may keep a place in the queue.
+        """
         shard_queue = self.queue_of(replica)
-        if (
-            len(shard_queue.queue)
-            or not self._work_queue.has_room_for_locks
-            or shard_queue.conflicts(wanted, me)
-        ):
+        if not self._work_queue.has_room_for_locks:
+            shard_queue.keep_place(me)
+            return False
+        if len(shard_queue.queue) or shard_queue.is_behind_deferred(me) or shard_queue.conflicts(wanted, me):
             return False
         shard_queue.claim(me, wanted)
+        shard_queue.give_up_place(me)
         return True
 
     def release(self, replica: Replica, me: Txn) -> None:
         """Release the transaction's claim, because its prepare was applied or will not be proposed."""
         shard_queue = self.queues.get(replica.shard)
-        if shard_queue is not None and me in shard_queue.claims:
+        if shard_queue is None:
+            return
+        shard_queue.give_up_place(me)
+        if me in shard_queue.claims:
             shard_queue.claims.release(me)
             shard_queue.wake()

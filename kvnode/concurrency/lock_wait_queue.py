@@ -10,7 +10,8 @@ Invariants:
   read of several rows also waits for a later prepare if it saw a newer row, because the rows would otherwise
   be inconsistent.
 - Every check of locks is charged to the work queue. Once that has no room for them, further checks wait for a
-  later iteration of the event loop (invariant 15).
+  later iteration of the event loop (invariant 15). A transaction keeps its place during that wait, so no
+  younger waiter overtakes it.
 """
 
 from __future__ import annotations
@@ -126,7 +127,17 @@ class LockWaitQueue:
             Overloaded: Too many requests are waiting.
         """
         shard_queue = self.claims.queue_of(replica)
-        await self._until_room(context)
+        try:
+            await self._until_free(shard_queue, wanted, context, age, me)
+        finally:
+            if me is not None:
+                shard_queue.give_up_place(me)
+
+    async def _until_free(
+        self, shard_queue: ShardQueue, wanted: Locks, context: RequestContext, age: Txn, me: Txn | None
+    ) -> None:
+        replica = shard_queue.replica
+        await self._until_room_to_join(shard_queue, context, me)
         if me is None and not shard_queue.conflicts(wanted, None):
             return
         if me is not None and self.claims.try_claim(replica, wanted, me):
@@ -157,7 +168,7 @@ class LockWaitQueue:
             with self._admitted(shard_queue, context):
                 if await self._wait_in_queue(shard_queue, age, wanted, me, min(until, deadline)):
                     break
-            await self._until_room(context)
+            await self._until_room_to_join(shard_queue, context, me)
         context.timeline.enter(ADMISSION)
 
     # ---- reads ---------------------------------------------------------------------------------------------
@@ -252,6 +263,13 @@ class LockWaitQueue:
         if not self._work_queue.has_room_for_locks:
             work = limits.REQUESTS_WORK_MAX // DEFERRED_CHECKS_PER_ITERATION
             await self._work_queue.reserve(context.user, "locks", work)
+
+    async def _until_room_to_join(
+        self, shard_queue: ShardQueue, context: RequestContext, me: Txn | None
+    ) -> None:
+        if me is not None and not self._work_queue.has_room_for_locks:
+            shard_queue.keep_place(me)
+        await self._until_room(context)
 
     async def _wait_in_queue(
         self, shard_queue: ShardQueue, age: Txn, wanted: Locks, me: Txn | None, until: Seconds

@@ -280,11 +280,18 @@ class Coordinate(Operation):
         replica: Replica = self.services.local.replica(self._parts.anchor)
         self._start = max(self._start, self._owner.start_above, replica.machine.transactions.horizon + 1)
         txn = Txn(self._start, self._owner.rng.getrandbits(128).to_bytes(16, "little"))
+        self._claim = (replica, txn)
+        self._claim_anchor(replica, txn, None)
+
+    def _claim_anchor(self, replica: Replica, txn: Txn, _: object) -> None:
         locks = self.services.locks
         wanted = replica.machine.locks_for(self._parts.parts[self._parts.anchor])
-        self._claim = (replica, txn)
+        has_room = self.services.work_queue.has_room_for_locks  # The check of the locks may use it up.
         if locks.claims.try_claim(replica, wanted, txn):
             self._prepare(replica, txn, None)
+            return
+        if not has_room:  # The transaction keeps its place, and the estimate of its wait needs room too.
+            self.defer("Coordinate", partial(self._claim_anchor, replica, txn))
             return
         until = self.deadline - SPARE_HOLD_TIMES * locks.mean_hold_time
         locks.check_expected_wait(replica, wanted, until)

@@ -359,7 +359,8 @@ class LockIndex(Generic[Holder]):
         if not self._unsorted:
             return
         cleared = 0
-        while self._removed and cleared < self._unsorted_count + len(self._unsorted):
+        added = self._unsorted_count + len(self._unsorted)
+        while self._removed and cleared < added:
             grant = self._removed.pop()
             self._sorted.toggle(grant)
             self._free_slots.append(grant.slot)
@@ -367,7 +368,8 @@ class LockIndex(Generic[Holder]):
         for grant in self._unsorted.values():
             self._sorted.toggle(grant)
             self._sorted_holders |= grant.bit
-        if self._unsorted_count > 2 * UNSORTED_LOCKS_MAX:
+        # A grant is cleared as a whole, so a small addition may clear far more than it adds.
+        if self._unsorted_count > 2 * UNSORTED_LOCKS_MAX or cleared - added >= WORK_COUNTED_MIN:
             self._work += 2 * (self._unsorted_count + cleared)
         self._unsorted = {}
         self._unsorted_count = 0

@@ -535,3 +535,79 @@ async def test_read_proceeds_although_its_own_check_exceeds_the_work_of_an_itera
         patch.setattr(limits, "REQUESTS_WORK_MAX", 32)
         response = await harness.serve(kv_pb2.TxnRequest(then=[get(key) for key in keys]))
     assert len(response.results) == len(keys)
+
+
+def use_up_iterations(harness: TwoPhaseHarness, count: int = 5) -> None:
+    """Leave no room for locks now, and delay deferred requests as another user's expensive reads would."""
+    work_queue = harness.services.work_queue
+    work_queue.charge_locks(limits.REQUESTS_WORK_MAX)
+    for kind in range(count):
+        work_queue.reserve("other", str(kind), limits.REQUESTS_WORK_MAX)
+
+
+@simulated
+async def test_waiter_that_is_deferred_when_it_wounds_keeps_its_place(harness: TwoPhaseHarness) -> None:
+    holder = txn(9, 1)
+    await until_free(harness, WRITE, me=holder)
+    wound_at = harness.loop.time() + WOUND_AFTER
+    older = asyncio.ensure_future(until_free(harness, WRITE, me=OLD))
+    await asyncio.sleep(WOUND_AFTER / 2)
+    younger = asyncio.ensure_future(until_free(harness, WRITE, me=YOUNG))
+    await yield_to_loop()
+    harness.services.work_queue.charge_locks(limits.REQUESTS_WORK_MAX)
+    harness.loop.call_at(wound_at, harness.local.locks.claims.release, harness.replica, holder)
+    await older
+    assert not younger.done()
+    younger.cancel()
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+@simulated
+async def test_newcomer_waits_for_an_older_deferred_transaction(
+    harness: TwoPhaseHarness, is_cancelled: bool
+) -> None:
+    older = asyncio.ensure_future(until_free(harness, WRITE, me=OLD))
+    use_up_iterations(harness)
+    await asyncio.sleep(0)
+    younger = asyncio.ensure_future(until_free(harness, WRITE, me=YOUNG))
+    await asyncio.sleep(0)
+    assert not younger.done()
+    if is_cancelled:
+        older.cancel()
+    else:
+        await older
+        assert not younger.done()
+        harness.local.locks.claims.release(harness.replica, OLD)
+    await asyncio.wait_for(younger, WOUND_AFTER / 2)
+
+
+@simulated
+async def test_transaction_that_found_no_room_keeps_its_place_until_it_is_released(
+    harness: TwoPhaseHarness,
+) -> None:
+    claims = harness.local.locks.claims
+    use_up_iterations(harness)
+    assert not claims.try_claim(harness.replica, WRITE, OLD)
+    await yield_to_loop()
+    younger = asyncio.ensure_future(until_free(harness, WRITE, me=YOUNG))
+    await yield_to_loop()
+    assert not younger.done()
+    claims.release(harness.replica, OLD)
+    await asyncio.wait_for(younger, WOUND_AFTER / 2)
+
+
+@simulated
+async def test_hopeless_transactions_are_rejected_although_the_iteration_has_no_room(
+    harness: TwoPhaseHarness,
+) -> None:
+    wanted = Locks(writes=(harness.key(0),))
+    await until_free(harness, wanted, me=OLD)
+    waiting = asyncio.gather(*(until_free(harness, wanted, me=txn(n, n)) for n in range(100, 200)))
+    await yield_to_loop()
+    harness.local.locks.on_decided(0.1)
+    harness.services.work_queue.charge_locks(limits.REQUESTS_WORK_MAX)
+    request = kv_pb2.TxnRequest(then=[put(harness.key(0)), put(harness.key(1))])
+    with pytest.raises(Overloaded, match="100 transactions are waiting"):
+        await harness.serve(request, harness.context(0.5))
+    waiting.cancel()
+    await asyncio.gather(waiting, return_exceptions=True)

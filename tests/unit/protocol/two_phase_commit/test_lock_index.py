@@ -111,3 +111,14 @@ def test_small_transactions_count_no_work() -> None:
         index.conflicting(wanted, True)
         index.add(name, wanted)
     assert index.take_work() == 0
+
+
+def test_small_transaction_that_clears_large_released_locks_counts_that_work() -> None:
+    index: LockIndex[int] = LockIndex()
+    index.add(0, Locks(ranges=(Interval(b"y", b"z"),)))
+    index.add(1, Locks(tuple(KEYS[:256])))
+    index.release(1)
+    index.take_work()
+    index.add(2, Locks((b"a",)))
+    assert not index.is_locked(b"b")
+    assert index.take_work() >= 256
