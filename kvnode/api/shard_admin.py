@@ -110,7 +110,7 @@ class ShardAdmin:
             reason = f"is cordoned; run kvctl node uncordon {wanted}"
             if not rank.is_cordoned:
                 fault = "is degraded or was so recently"
-                if rank.broken_links and not rank.is_degraded:
+                if not (rank.is_degraded or rank.was_degraded):
                     fault = "has a broken link or had one recently"
                 reason = f"{fault}, and would hand it back; see kvctl health"
             raise InvalidRequest("to", f"cannot transfer shard {replica.shard} to {to}, which {reason}")

@@ -282,6 +282,7 @@ class HeartbeatRequest(protobuf.Message):
         "lives",
         "message",
         "progress",
+        "recently_broken_links",
         "round",
         "state",
     )
@@ -304,6 +305,7 @@ class HeartbeatRequest(protobuf.Message):
         avoids_leading: bool = False,
         failing_peers: list[str] | None = None,
         broken_links: int = 0,
+        recently_broken_links: int = 0,
     ) -> None:
         self.message = message
         self.round = round
@@ -317,6 +319,7 @@ class HeartbeatRequest(protobuf.Message):
         self.avoids_leading = avoids_leading
         self.failing_peers: list[str] = [] if failing_peers is None else failing_peers
         self.broken_links = broken_links
+        self.recently_broken_links = recently_broken_links
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -343,6 +346,8 @@ class HeartbeatRequest(protobuf.Message):
             protobuf.write_text(out, 15, failing_peers_item)
         if self.broken_links:
             protobuf.write_uint32(out, 16, self.broken_links)
+        if self.recently_broken_links:
+            protobuf.write_uint32(out, 17, self.recently_broken_links)
         return out.getvalue()
 
     @staticmethod
@@ -385,6 +390,8 @@ class HeartbeatRequest(protobuf.Message):
                 decoded.failing_peers.append(reader.text())
             elif tag == 128:
                 decoded.broken_links = reader.uint32()
+            elif tag == 136:
+                decoded.recently_broken_links = reader.uint32()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -446,6 +453,7 @@ class HeartbeatResponse(protobuf.Message):
         "address",
         "callable_instead",
         "link_broken",
+        "link_recently_broken",
         "lives",
         "map",
         "message",
@@ -474,6 +482,7 @@ class HeartbeatResponse(protobuf.Message):
         callable_instead: list[str] | None = None,
         reached_peers: list[str] | None = None,
         link_broken: bool = False,
+        link_recently_broken: bool = False,
         map: members_pb2.ClusterMap | None = None,
     ) -> None:
         self.message = message
@@ -487,6 +496,7 @@ class HeartbeatResponse(protobuf.Message):
         self.callable_instead: list[str] = [] if callable_instead is None else callable_instead
         self.reached_peers: list[str] = [] if reached_peers is None else reached_peers
         self.link_broken = link_broken
+        self.link_recently_broken = link_recently_broken
         self.map = map
 
     def encode(self) -> bytes:
@@ -512,6 +522,8 @@ class HeartbeatResponse(protobuf.Message):
             protobuf.write_text(out, 14, reached_peers_item)
         if self.link_broken:
             protobuf.write_boolean(out, 15, self.link_broken)
+        if self.link_recently_broken:
+            protobuf.write_boolean(out, 16, self.link_recently_broken)
         if self.map is not None:
             protobuf.write_blob(out, 30, self.map.SerializeToString())
         return out.getvalue()
@@ -555,6 +567,8 @@ class HeartbeatResponse(protobuf.Message):
                 decoded.reached_peers.append(reader.text())
             elif tag == 120:
                 decoded.link_broken = reader.boolean()
+            elif tag == 128:
+                decoded.link_recently_broken = reader.boolean()
             elif tag == 242 and decoded.map is None:
                 decoded.map = members_pb2.ClusterMap.FromString(reader.blob())
             else:

@@ -55,13 +55,18 @@ class LeaderBalancer(Subsystem):
     def ranks(self) -> dict[NodeName, Rank]:
         """Return the rank of every member."""
         cluster_map = self.cluster_map()
+        reachability = self.detector.reachability
+        now = self.driver.time()
         ranks = {}
         for member in cluster_map.members:
             report = self.detector.degradation.report_of(member.name)
-            is_outside = cluster_map.leader_zone not in ("", member.zone)
-            broken_links = self.detector.reachability.broken_links(member.name, self.driver.time())
             ranks[member.name] = Rank(
-                bool(report.degraded), member.cordoned, broken_links, report.recently_degraded, is_outside
+                is_degraded=bool(report.degraded),
+                is_cordoned=member.cordoned,
+                broken_links=reachability.broken_links(member.name, now),
+                was_degraded=report.recently_degraded,
+                recently_broken_links=reachability.recently_broken_links(member.name, now),
+                is_outside_leader_zone=cluster_map.leader_zone not in ("", member.zone),
             )
         return ranks
 
@@ -75,7 +80,7 @@ class LeaderBalancer(Subsystem):
         able[self.me] = own
         for shard, replica in self.driver.replicas.items():
             raft = replica.raft
-            raft.is_avoided = own.is_avoided
+            raft.is_avoided = own.campaigns_last
             if not replica.is_leader:
                 continue
             has_room = self.space.has_room(self.me)

@@ -92,15 +92,34 @@ class Writer:
 @pytest.mark.interpreted
 def test_connected_majority_keeps_a_leader_under_partial_partitions(cut: tuple[tuple[str, str], ...]) -> None:
     """Every shard accepts writes through the connected nodes, with no gap over three seconds."""
+    assert _problems(cut, WATCHED_S) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cut", [(("n1", "n3"), ("n2", "n1")), (("n1", "n2"), ("n3", "n1"))], ids=_name)
+@pytest.mark.interpreted
+def test_ends_of_a_repaired_link_elect_a_leader_without_delay(cut: tuple[tuple[str, str], ...]) -> None:
+    """The two nodes still avoid leading, but they are the only majority."""
+    assert _problems(cut, 2 * GAP_S_MAX, repaired=("n2", "n3")) == []
+
+
+def _problems(cut: tuple[tuple[str, str], ...], seconds: float, repaired: tuple[str, ...] = ()) -> list[str]:
+    """Return the violations and long gaps under a cut. The link `repaired` is broken shortly before it."""
 
     async def main(loop: SimulatedLoop) -> list[str]:
         world = DefaultWorld(loop, Trace(lambda: loop.now), nodes=3, shards=SHARDS, replication_factor=3)
         for node in world.nodes.values():
             node.start()
         await world.sleep(SETTLED_S)
+        if repaired:
+            for source, target in itertools.permutations(repaired):
+                world.network.cut(source, target)
+            await world.sleep(5)
+            world.network.heal()
+            await world.sleep(2)
         connected = sorted(dict.fromkeys(name for pair in _pairs(cut) for name in pair))
         writers = [Writer(world, connected, shard) for shard in range(SHARDS)]
-        tasks = [loop.create_task(writer.run(loop.now + WATCHED_S)) for writer in writers]
+        tasks = [loop.create_task(writer.run(loop.now + seconds)) for writer in writers]
         await world.sleep(0.3)
         for source, target in cut:
             world.network.cut(source, target)
@@ -109,4 +128,4 @@ def test_connected_majority_keeps_a_leader_under_partial_partitions(cut: tuple[t
         slow = [f"shard {w.shard}: {w.longest:.2f} s" for w in writers if w.longest > GAP_S_MAX]
         return [str(violation) for violation in world.violations] + slow
 
-    assert run(main, seed=f"cut {_name(cut)}", strict=False) == []
+    return run(main, seed=f"cut {_name(cut)}", strict=False)

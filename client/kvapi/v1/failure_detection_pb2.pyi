@@ -72,7 +72,7 @@ class ShardHeartbeat(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., commit: _Optional[int] = ..., match: _Optional[int] = ..., quorum_age_ms: _Optional[int] = ..., without_lease: bool = ..., needed_after: _Optional[int] = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
-    __slots__ = ("message", "round", "leads", "echo", "progress", "state", "lives", "address", "called_address", "avoids_leading", "failing_peers", "broken_links")
+    __slots__ = ("message", "round", "leads", "echo", "progress", "state", "lives", "address", "called_address", "avoids_leading", "failing_peers", "broken_links", "recently_broken_links")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LEADS_FIELD_NUMBER: _ClassVar[int]
@@ -85,6 +85,7 @@ class HeartbeatRequest(_message.Message):
     AVOIDS_LEADING_FIELD_NUMBER: _ClassVar[int]
     FAILING_PEERS_FIELD_NUMBER: _ClassVar[int]
     BROKEN_LINKS_FIELD_NUMBER: _ClassVar[int]
+    RECENTLY_BROKEN_LINKS_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     round: int
     leads: _containers.RepeatedCompositeFieldContainer[ShardHeartbeat]
@@ -97,7 +98,8 @@ class HeartbeatRequest(_message.Message):
     avoids_leading: bool
     failing_peers: _containers.RepeatedScalarFieldContainer[str]
     broken_links: int
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., round: _Optional[int] = ..., leads: _Optional[_Iterable[_Union[ShardHeartbeat, _Mapping]]] = ..., echo: _Optional[int] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., lives: _Optional[_Iterable[int]] = ..., address: _Optional[str] = ..., called_address: _Optional[str] = ..., avoids_leading: bool = ..., failing_peers: _Optional[_Iterable[str]] = ..., broken_links: _Optional[int] = ...) -> None: ...
+    recently_broken_links: int
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., round: _Optional[int] = ..., leads: _Optional[_Iterable[_Union[ShardHeartbeat, _Mapping]]] = ..., echo: _Optional[int] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., lives: _Optional[_Iterable[int]] = ..., address: _Optional[str] = ..., called_address: _Optional[str] = ..., avoids_leading: bool = ..., failing_peers: _Optional[_Iterable[str]] = ..., broken_links: _Optional[int] = ..., recently_broken_links: _Optional[int] = ...) -> None: ...
 
 class ShardAck(_message.Message):
     __slots__ = ("shard", "term", "accepted")
@@ -110,7 +112,7 @@ class ShardAck(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., accepted: bool = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
-    __slots__ = ("message", "round", "acks", "stamp", "progress", "state", "lives", "address", "callable_instead", "reached_peers", "link_broken", "map")
+    __slots__ = ("message", "round", "acks", "stamp", "progress", "state", "lives", "address", "callable_instead", "reached_peers", "link_broken", "link_recently_broken", "map")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     ACKS_FIELD_NUMBER: _ClassVar[int]
@@ -122,6 +124,7 @@ class HeartbeatResponse(_message.Message):
     CALLABLE_INSTEAD_FIELD_NUMBER: _ClassVar[int]
     REACHED_PEERS_FIELD_NUMBER: _ClassVar[int]
     LINK_BROKEN_FIELD_NUMBER: _ClassVar[int]
+    LINK_RECENTLY_BROKEN_FIELD_NUMBER: _ClassVar[int]
     MAP_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     round: int
@@ -134,8 +137,9 @@ class HeartbeatResponse(_message.Message):
     callable_instead: _containers.RepeatedScalarFieldContainer[str]
     reached_peers: _containers.RepeatedScalarFieldContainer[str]
     link_broken: bool
+    link_recently_broken: bool
     map: _members_pb2.ClusterMap
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., round: _Optional[int] = ..., acks: _Optional[_Iterable[_Union[ShardAck, _Mapping]]] = ..., stamp: _Optional[int] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., lives: _Optional[_Iterable[int]] = ..., address: _Optional[str] = ..., callable_instead: _Optional[_Iterable[str]] = ..., reached_peers: _Optional[_Iterable[str]] = ..., link_broken: bool = ..., map: _Optional[_Union[_members_pb2.ClusterMap, _Mapping]] = ...) -> None: ...
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., round: _Optional[int] = ..., acks: _Optional[_Iterable[_Union[ShardAck, _Mapping]]] = ..., stamp: _Optional[int] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., lives: _Optional[_Iterable[int]] = ..., address: _Optional[str] = ..., callable_instead: _Optional[_Iterable[str]] = ..., reached_peers: _Optional[_Iterable[str]] = ..., link_broken: bool = ..., link_recently_broken: bool = ..., map: _Optional[_Union[_members_pb2.ClusterMap, _Mapping]] = ...) -> None: ...
 
 class ProbeRequest(_message.Message):
     __slots__ = ("message", "target")

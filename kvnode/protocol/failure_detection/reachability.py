@@ -59,14 +59,16 @@ class Link:
     """The last time at which another node reached the peer, if the peer has not answered this node since."""
     vouched_since: Seconds = inf
     """The time since which such reports have been arriving without a gap."""
-    broken_until: Seconds = -inf
-    """The time until which the link counts as broken. That is `hold` after it last was."""
+    held_until: Seconds = -inf
+    """The time until which the link counts as recently broken. That is `hold` after it last was broken."""
     hold: Seconds = HOLD_MIN
     """It doubles with each relapse, so that leaderships do not follow a flapping link."""
     is_reported_broken: bool = False
     """True if the peer counts its link to this node as broken."""
+    is_reported_recently_broken: bool = False
     broken_links: int = 0
     """The number of broken links that the peer reports for itself."""
+    recently_broken_links: int = 0
 
 
 class Reachability:
@@ -98,6 +100,7 @@ class Reachability:
             [name for name, link in self.links.items() if link.is_failing and name != peer]
         )
         request.broken_links = self.broken_links(self._me, now)
+        request.recently_broken_links = self.recently_broken_links(self._me, now)
 
     def on_request(
         self, header: Message, request: HeartbeatRequest, response: HeartbeatResponse, now: Seconds
@@ -115,8 +118,10 @@ class Reachability:
         link.called_at = now
         link.avoids_leading = request.avoids_leading
         link.broken_links = request.broken_links
+        link.recently_broken_links = request.recently_broken_links
         response.reached_peers.extend([name for name in request.failing_peers if self._answers(name, now)])
-        response.link_broken = now < link.broken_until
+        response.link_broken = self._is_broken(link, now)
+        response.link_recently_broken = now < link.held_until
         if request.called_address and request.called_address == self.address:
             self.is_address_confirmed = True
         response.address = self.address
@@ -138,6 +143,7 @@ class Reachability:
         link.callable_instead = tuple(response.callable_instead)
         link.vouched_at = -inf
         link.is_reported_broken = response.link_broken
+        link.is_reported_recently_broken = response.link_recently_broken
         for name in response.reached_peers:
             other = self.links.get(name)
             if other is not None and other.is_failing:
@@ -149,10 +155,10 @@ class Reachability:
         link.vouched_at = max(link.vouched_at, now)
         if now - link.vouched_since < PATIENCE_S_MIN:
             return
-        if now > link.broken_until:
-            is_relapse = now < link.broken_until + HOLD_MAX
+        if now > link.held_until:
+            is_relapse = now < link.held_until + HOLD_MAX
             link.hold = min(HOLD_MAX, 2 * link.hold) if is_relapse else HOLD_MIN
-        link.broken_until = now + link.hold
+        link.held_until = now + link.hold
 
     def on_failure(self, peer: NodeName, sent_at: Seconds) -> None:
         """Record that the heartbeat that was sent at `sent_at` was refused or not answered."""
@@ -161,6 +167,7 @@ class Reachability:
         link.is_failing = True
         link.callable_instead = ()
         link.is_reported_broken = False
+        link.is_reported_recently_broken = False
 
     @staticmethod
     def _on_heard(link: Link, incarnation: int, advertised: str) -> None:
@@ -191,6 +198,12 @@ class Reachability:
             link is not None and not link.is_failing and now - link.answered_at <= self._established_patience
         )
 
+    def _is_broken(self, link: Link, now: Seconds) -> bool:
+        return (
+            now - link.vouched_at <= self._established_patience
+            and link.vouched_at - link.vouched_since >= PATIENCE_S_MIN
+        )
+
     def reached_only_by_others(self, now: Seconds) -> list[NodeName]:
         """Return the peers that this node cannot call at the moment, although another node can."""
         return [
@@ -199,17 +212,29 @@ class Reachability:
 
     def broken_peers(self, now: Seconds) -> list[NodeName]:
         """Return those of `reached_only_by_others` whose link already counts as broken."""
-        return [name for name in self.reached_only_by_others(now) if now < self.links[name].broken_until]
+        return [name for name, link in self.links.items() if self._is_broken(link, now)]
 
     def broken_links(self, node: NodeName, now: Seconds) -> int:
-        """Return the number of a node's links that are broken in either direction, or were so recently.
+        """Return the number of a node's links that are broken in either direction.
 
         Only the node itself counts them, so its peers cannot disagree about who should lead.
         """
         if node != self._me:
             return self.links[node].broken_links if node in self.links else 0
         return len(
-            [link for link in self.links.values() if link.is_reported_broken or now < link.broken_until]
+            [link for link in self.links.values() if link.is_reported_broken or self._is_broken(link, now)]
+        )
+
+    def recently_broken_links(self, node: NodeName, now: Seconds) -> int:
+        """Return the number of a node's links that are broken, or were so within their hold time."""
+        if node != self._me:
+            return self.links[node].recently_broken_links if node in self.links else 0
+        return len(
+            [
+                link
+                for link in self.links.values()
+                if link.is_reported_recently_broken or now < link.held_until
+            ]
         )
 
     def better_leaders(self, voters: Configuration) -> list[NodeName]:

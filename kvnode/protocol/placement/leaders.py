@@ -15,12 +15,21 @@ class Rank(NamedTuple):
     is_cordoned: bool = False
     broken_links: int = 0
     was_degraded: bool = False
+    recently_broken_links: int = 0
     is_outside_leader_zone: bool = False
+
+    @property
+    def campaigns_last(self) -> bool:
+        """True if the node should let the others campaign first.
+
+        Links are no reason for that, because both ends of one may be the only majority (invariant 4).
+        """
+        return self.is_degraded or self.is_cordoned or self.was_degraded
 
     @property
     def is_avoided(self) -> bool:
         """True if the node should give up its leaderships without delay."""
-        return self.is_degraded or self.is_cordoned or self.broken_links > 0 or self.was_degraded
+        return self.campaigns_last or self.broken_links > 0 or self.recently_broken_links > 0
 
 
 def best_leader(

@@ -87,6 +87,19 @@ async def test_leaders_return_only_after_a_flapping_link_has_stayed_up(
 
 
 @on_simulated_cluster(shards=SHARDS)
+async def test_end_of_a_repaired_link_takes_over_when_another_link_breaks(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    break_link(cluster)
+    await asyncio.sleep(RECOVERY_S_MAX)
+    await until_n1_leads_all(cluster)
+    cluster.network.heal()
+    cluster.network.cut("n1", "n2")
+    cluster.network.cut("n2", "n1")
+    await cluster.until(lambda: leaders(cluster) == ["n3"] * SHARDS, within=RECOVERY_S_MAX)
+
+
+@on_simulated_cluster(shards=SHARDS)
 async def test_link_that_is_broken_when_a_node_returns_is_detected(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:

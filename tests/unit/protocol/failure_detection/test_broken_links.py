@@ -35,6 +35,9 @@ class Nodes:
                 self.views[caller].on_response(callee, 0, response, self.now)
         return [self.views["c"].broken_links(name, self.now) for name in NAMES]
 
+    def recently_broken(self) -> list[int]:
+        return [self.views["c"].recently_broken_links(name, self.now) for name in NAMES]
+
 
 def test_link_that_fails_in_one_direction_is_broken_for_both_ends() -> None:
     assert Nodes().run(4, "ab") == [1, 1, 0]
@@ -51,12 +54,28 @@ def test_short_failures_do_not_add_up() -> None:
         nodes.run(INTERVAL_S)
 
 
-def test_relapse_doubles_the_time_for_which_a_link_counts_as_broken() -> None:
+def test_relapse_doubles_the_time_for_which_a_link_counts_as_recently_broken() -> None:
     nodes = Nodes()
     for hold in (HOLD_MIN, 2 * HOLD_MIN):
         nodes.run(4, "ab", "ba")
-        assert nodes.run(hold - 1) == [1, 1, 0]
-        assert nodes.run(2) == [0, 0, 0]
+        nodes.run(hold - 1)
+        assert nodes.recently_broken() == [1, 1, 0]
+        nodes.run(2)
+        assert nodes.recently_broken() == [0, 0, 0]
+
+
+def test_repaired_link_is_not_broken_for_either_end_even_if_it_fails_briefly() -> None:
+    nodes = Nodes()
+    nodes.run(4, "ab")
+    assert nodes.run(1) == [0, 0, 0]
+    assert nodes.run(2, "ab") == [0, 0, 0]
+    assert nodes.recently_broken() == [1, 1, 0]
+
+
+def test_recently_degraded_node_takes_over_only_while_the_link_is_broken() -> None:
+    slow = Rank(was_degraded=True)
+    assert best_leader(0, NAMES, {"a": Rank(broken_links=1, recently_broken_links=1), "c": slow}, "a") == "c"
+    assert best_leader(0, NAMES, {"a": Rank(recently_broken_links=1), "c": slow}, "c") == "a"
 
 
 def test_broken_link_outweighs_the_zone_for_leaders() -> None:
