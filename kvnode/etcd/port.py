@@ -85,6 +85,7 @@ async def _serve_stream(
         async with aclosing(method.handler(_session_of(backend, method, context), requests)) as responses:
             async for response in responses:
                 yield response
+                del response  # The next response may be hours away.
     except KvnodeError as error:
         await context.abort(*grpc_ending(error))
 

@@ -120,6 +120,7 @@ def _unary_stream(inner: Behavior) -> Behavior:
             await abort(context, _parse_error(request))
         async for response in inner(request, context):
             yield response
+            del response  # The next response may be hours away.
 
     return behavior
 
@@ -135,6 +136,7 @@ def _stream_stream(inner: Behavior) -> Behavior:
     async def behavior(requests: AsyncIterator[Any], context: Any) -> AsyncIterator[Any]:
         async for response in inner(_raise_on_malformed(requests), context):
             yield response
+            del response
 
     return behavior
 
