@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -39,7 +40,8 @@ BATCH_KEYS = 100
 MISSED_PUTS = 100_000
 PATIENCE_S = 600.0
 DOWN_S = 30.0
-HOT_KEYS = 1_000
+HOT_KEYS = 500
+SLOW_READS = 300
 
 Figures = Iterator[tuple[str, float]]
 
@@ -208,8 +210,13 @@ def small_memory(system: System, options: argparse.Namespace) -> Figures:
     """Start nodes on cloud volumes with an empty page cache, and with a quarter of their store as memory."""
     if not isinstance(system, Kvnode):
         return
-    keys = options.keys // 4
+    keys = options.keys // 2
     fill(system, range(keys), os.urandom(1024))
+    yield from start_cold(system, keys, options)
+
+
+def start_cold(system: Kvnode, keys: int, options: argparse.Namespace) -> Figures:
+    """Restart all nodes with the limits of `small_memory`, and measure their reads."""
     system.kill_all()
     os.sync()
     for path in filter(Path.is_file, system.directory.rglob("*")):
@@ -229,31 +236,44 @@ def small_memory(system: System, options: argparse.Namespace) -> Figures:
             system.playground.start(name)
         for controller in (BLKIO, MEMORY):
             (controller / "cgroup.procs").write_text(str(os.getpid()))
-        system.start_all()
+        for address in system.addresses:  # A node must first apply its WAL, which reads the old values.
+            with system.channel(address) as channel:
+                get = channel.unary_unary(system.paths[GET_STRONG])
+                for number in range(64):
+                    until_success(partial(get, field(1, key(number)), timeout=5))
         yield "seconds for a cold start", time.monotonic() - began
         system.wait_for_preferred_leaders()
         yield from read_hot_and_cold_keys(system, keys, options)
 
 
 def read_hot_and_cold_keys(system: Kvnode, keys: int, options: argparse.Namespace) -> Figures:
-    """Read a few keys with six callers: alone, beside random gets, and beside random puts."""
+    """Read a few keys at a fixed rate: alone, beside random gets, and beside random puts.
+
+    A small machine runs out of CPU time before three volumes run out of reads, so a slower disk follows.
+    """
     terms = system.terms()
-    seconds = options.seconds / 2
-    with random_calls(system, GET_STRONG, HOT_KEYS, 6) as hot, ThreadPoolExecutor() as pool:
-        hot += ["-o", 1_000]
-        replay(hot, 8, 1, is_whole=False)
-        yield "hot gets alone, p99 in ms", replay(hot, 5, 2, is_whole=False)["p99_us"] / 1000
-        for name, operation, more in (("gets", GET_STRONG, []), ("puts", PUT_STRONG, ["-v", 1024])):
-            with random_calls(system, operation, keys, 4 * options.callers) as cold:
-                running = pool.submit(replay, [*cold, *more], seconds + 2, 3, is_whole=False)
+    seconds = options.seconds / 4
+    with random_calls(system, GET_STRONG, HOT_KEYS, 60) as hot, ThreadPoolExecutor() as pool:
+        hot += ["-o", 500]
+        replay(hot, 10, 1, is_whole=False)
+        yield "hot gets alone, p99 in ms", replay(hot, 3, 2, is_whole=False)["p99_us"] / 1000
+        for seed, (reads, name) in enumerate(
+            product((CLOUD_VOLUME["read_iops"], SLOW_READS), ("gets", "puts"))
+        ):
+            for group in BLKIO.glob(f"{system.directory.name}-*"):
+                (group / "blkio.throttle.read_iops_device").write_text(f"{device_of(system)} {reads}")
+            with random_calls(
+                system, GET_STRONG if name == "gets" else PUT_STRONG, keys, options.callers
+            ) as cold:
+                cold += [] if name == "gets" else ["-v", 1024]
+                running = pool.submit(replay, cold, seconds + 2, 10 + seed, is_whole=False)
                 time.sleep(1)
-                beside = replay(hot, seconds, 4, is_whole=False)
+                beside = replay(hot, seconds, 3, is_whole=False)
                 report = running.result()
-            yield f"random {name} per second", report["per_second"]
-            yield f"random {name}, p99 in ms", report["p99_us"] / 1000
-            yield "hot gets beside them, median in ms", beside["p50_us"] / 1000
-            yield "hot gets beside them, p99 in ms", beside["p99_us"] / 1000
-            yield "failed calls", failures_in(report) + failures_in(beside)
+            yield f"{reads:,} reads a second: random {name} per second", report["per_second"]
+            yield "  hot gets beside them, median in ms", beside["p50_us"] / 1000
+            yield "  hot gets beside them, p99 in ms", beside["p99_us"] / 1000
+            yield "  failed calls", failures_in(report) + failures_in(beside)
     yield "elections", system.terms() - terms
 
 
@@ -267,7 +287,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--keys",
         type=int,
         default=2_000_000,
-        help="the keys of the large store; the cloud disk has a quarter",
+        help="the keys of the large store; small-memory has half, and cloud-disk a quarter",
     )
     parser.add_argument("--no-etcd", action="store_true", help="measure only kvnode")
 

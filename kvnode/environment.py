@@ -16,7 +16,7 @@ from kvnode.storage.disk import Disk
 from kvnode.storage.io_budget import IoBudget
 from kvnode.storage.records import Record
 from kvnode.storage.store import Store
-from kvnode.types import Seconds
+from kvnode.types import Extent, Seconds
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,8 +35,8 @@ class Environment:
     """The thread that commits to the store."""
     catch_up_worker: Worker
     """The thread that reads the WAL for lagging followers. It changes nothing, so no stop waits for it."""
-    new_prefetch_worker: Callable[[], Worker]
-    """Starts a thread that reads uncached pages of the store. No stop waits for it either."""
+    load_pages: Callable[[list[Extent]], asyncio.Future[None]]
+    """Reads pages of the store into the page cache. No stop waits for it either."""
     transport: Transport
     wall_ms: Callable[[], int]
     """Returns the wall clock in Unix milliseconds."""

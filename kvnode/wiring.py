@@ -249,7 +249,7 @@ def build_storage(
         ),
         work_queue=work_queue,
         prefetcher=Prefetcher(
-            driver, env.store, replica_set.tables, replica_set.meter, work_queue, env.new_prefetch_worker
+            driver, env.store, replica_set.tables, replica_set.meter, work_queue, env.load_pages
         ),
         sweeper=sweeper,
         compaction=Compaction(driver, env.disk, env.store, env.store_worker, space, flusher, sweeper, pacer),

@@ -405,3 +405,9 @@ def disable_read_ahead(descriptor: int) -> None:
     """Make reads of a file descriptor fetch only what they ask for, where the system allows that."""
     if hasattr(os, "posix_fadvise"):
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_RANDOM)
+
+
+def read_in_background(descriptor: int, offset: int, size_bytes: int) -> None:
+    """Ask the kernel to read a part of a file into the page cache, where the system allows that."""
+    if hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(descriptor, offset, size_bytes, os.POSIX_FADV_WILLNEED)

@@ -56,6 +56,7 @@ from kvnode.process.status_line import status_line, why_not_ready
 from kvnode.process.watchdog import Watchdog, report_replay_progress
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_with, peers_in
 from kvnode.runtime.clock import system_wall_ms
+from kvnode.runtime.page_loader import PageLoader
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import ThreadWorker
 from kvnode.security.audit import Audit
@@ -380,7 +381,7 @@ class Process:
             log_worker=ThreadWorker("log", loop),
             store_worker=ThreadWorker("store", loop),
             catch_up_worker=ThreadWorker("catch-up", loop),
-            new_prefetch_worker=partial(ThreadWorker, "prefetch", loop),
+            load_pages=PageLoader(store, loop, partial(ThreadWorker, "prefetch", loop)).load,
             transport=self._transport,
             wall_ms=system_wall_ms,
             rng=random.Random(),

@@ -1,4 +1,4 @@
-"""Loads the store's uncached pages on threads, so that the event loop does not wait for the disk (ADR 33).
+"""Loads the store's uncached pages before they are read, so that the event loop does not wait (ADR 33).
 
 While a part of the store is not cached, a request or a log entry first probes the rows that it will read. If
 all their pages are cached, it continues at once. Otherwise it waits while other work goes on.
@@ -24,7 +24,6 @@ from kvnode.errors import KvnodeError
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.waiters import resolve
 from kvnode.runtime.work_queue import WorkQueue
-from kvnode.runtime.worker import Worker
 from kvnode.shard.budget import WorkMeter
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import DATA, RowSet
@@ -33,11 +32,11 @@ from kvnode.storage.memtable import Table
 from kvnode.storage.store import Store
 from kvnode.types import Extent, Index, Seconds, Shard, Span, Term
 
-THREADS_MAX: Final = 8
-"""The disk reads in flight. A WAL write queues behind at most this many."""
+JOBS_MAX: Final = 8
+"""The jobs in flight. A WAL write queues behind no more reads than theirs."""
 JOB_PAGES_MAX: Final = 4
 JOB_SIZE_BYTES: Final = 128 * 1024
-"""A thread takes only a few pages at a time, so that small requests take turns with large ones."""
+"""A job has only a few pages, so that small requests take turns with large ones."""
 PROBE_COST: Final = 10
 """Descending the tree takes about as long as reading this many rows."""
 ROUNDS_MAX: Final = 24
@@ -50,7 +49,7 @@ LOOKAHEAD_ROWS: Final = 512
 
 
 class Prefetcher:
-    """The threads that load pages, and the queues in front of them."""
+    """Finds missing pages, and loads them in turns."""
 
     def __init__(
         self,
@@ -59,7 +58,7 @@ class Prefetcher:
         tables: Mapping[Shard, Table],
         meter: WorkMeter,
         work_queue: WorkQueue,
-        new_worker: Callable[[], Worker],
+        load_pages: Callable[[list[Extent]], asyncio.Future[None]],
     ) -> None:
         self.is_cold = False
         """True while reads must be probed. Otherwise the whole store is assumed to be cached."""
@@ -69,12 +68,11 @@ class Prefetcher:
         self._tables = tables
         self._meter = meter
         self._work_queue = work_queue
-        self._new_worker = new_worker
+        self._load_pages = load_pages
         self._context = contextvars.copy_context()
         self._cold_until: Seconds = -math.inf
-        self._idle: list[Worker] = []
-        self._busy: dict[Worker, Seconds] = {}
-        """The time at which each thread got its job, oldest first."""
+        self._busy: dict[asyncio.Future[None], Seconds] = {}
+        """The time at which each job began, oldest first."""
         self._is_stopped = False
         self._urgent: OrderedDict[Prefetch, None] = OrderedDict()
         self._normal: OrderedDict[Prefetch, None] = OrderedDict()
@@ -160,24 +158,24 @@ class Prefetcher:
         (self._urgent if prefetch.is_urgent else self._normal).pop(prefetch, None)
 
     def _dispatch(self) -> None:
-        while len(self._busy) < THREADS_MAX and (self._urgent or self._normal):
+        while len(self._busy) < JOBS_MAX and (self._urgent or self._normal):
             queue = self._urgent or self._normal
             prefetch = queue.popitem(last=False)[0]
             job = prefetch.take_job()
             if prefetch.pages:
                 queue[prefetch] = None
             self.loaded_bytes += sum([size_bytes for _, size_bytes in job])
-            worker = self._idle.pop() if self._idle else self._new_worker()
-            self._busy[worker] = self._driver.time()
-            on_done = partial(self._driver.run, self._on_job_done, worker, prefetch)
-            worker.submit(self._store.load, job).add_done_callback(on_done, context=self._context)
+            loaded = self._load_pages(job)
+            self._busy[loaded] = self._driver.time()
+            loaded.add_done_callback(
+                partial(self._driver.run, self._on_job_done, prefetch), context=self._context
+            )
 
-    def _on_job_done(self, worker: Worker, prefetch: Prefetch, job: asyncio.Future[None]) -> None:
+    def _on_job_done(self, prefetch: Prefetch, job: asyncio.Future[None]) -> None:
         if job.cancelled() or self._is_stopped:
             return
         job.result()
-        del self._busy[worker]
-        self._idle.append(worker)
+        del self._busy[job]
         self._dispatch()
         if self._work_queue.has_room:
             prefetch.on_job_done()
@@ -206,7 +204,7 @@ class Prefetch:
         self.is_urgent = is_urgent
         self.is_running = False
         self.pages: deque[Extent] = deque()
-        """The missing pages that no thread has taken yet."""
+        """The missing pages that are in no job yet."""
         self._remaining: dict[Shard, RowSet] = {}
         self._jobs = 0
         self._rounds = 0
@@ -239,8 +237,8 @@ class Prefetch:
             self._on_end()
 
     def take_job(self) -> list[Extent]:
-        """Remove the pages that one thread loads next, and return them."""
-        count = min(JOB_PAGES_MAX, 1 + len(self.pages) // THREADS_MAX)
+        """Remove the pages of the next job, and return them."""
+        count = min(JOB_PAGES_MAX, 1 + len(self.pages) // JOBS_MAX)
         job: list[Extent] = []
         size_bytes = 0
         while self.pages and len(job) < count and size_bytes < JOB_SIZE_BYTES:

@@ -98,6 +98,10 @@ class PageCache:
         """Return the content of a cached page."""
         return ctypes.string_at(self._address + number * self.page_bytes, self.page_bytes)
 
+    def request(self, offset: int, size_bytes: int) -> None:
+        """Ask the kernel to read a part of the file in the background. Raises OSError."""
+        portable.read_in_background(self._descriptor, offset, size_bytes)
+
     def load(self, offset: int, size_bytes: int) -> None:
         """Read a part of the file into the cache. Any thread may call this. Raises OSError."""
         os.pread(self._descriptor, size_bytes, offset)

@@ -130,9 +130,6 @@ class Store(Protocol):
         `work_max`.
         """
 
-    def load(self, pages: list[Extent]) -> None:
-        """Read pages into the page cache. An error is left for the read that needs them to report."""
-
     def commit(self, rows: Mapping[Shard, Iterable[tuple[bytes, bytes | None]]]) -> None:
         """Write rows in one atomic, synced transaction. A value of None deletes the key.
 
@@ -333,12 +330,29 @@ class LmdbStore:
     def missing_pages(self, shard: Shard, rows: bytes | Span, work_max: int) -> tuple[list[Extent], int]:
         return self._reader.missing_pages(self._page_cache, shard, rows, work_max)
 
+    def request(self, pages: list[Extent]) -> bool:
+        """Implement `Pages.request`. The kernel may cut a large background read short."""
+        if any(size_bytes > READ_AHEAD_BYTES for _, size_bytes in pages):
+            return False
+        try:
+            for offset, size_bytes in pages:
+                self._page_cache.request(offset, size_bytes)
+                if self._read_ahead.is_on:
+                    self._page_cache.request(offset - offset % READ_AHEAD_BYTES, READ_AHEAD_BYTES)
+        except OSError:
+            return False
+        return True
+
+    def has(self, pages: list[Extent]) -> bool:
+        """Implement `Pages.has`."""
+        cache = self._page_cache
+        return all(cache.has(offset // self._page_bytes, size_bytes) for offset, size_bytes in pages)
+
     def load(self, pages: list[Extent]) -> None:
-        block_bytes = READ_AHEAD_BYTES if self._read_ahead.is_on else 1
+        """Implement `Pages.load`."""
         with suppress(OSError):
             for offset, size_bytes in pages:
-                start = offset - offset % block_bytes
-                self._page_cache.load(start, max(offset + size_bytes - start, block_bytes))
+                self._page_cache.load(offset, size_bytes)
 
     def commit(self, rows: Mapping[Shard, Iterable[tuple[bytes, bytes | None]]]) -> None:
         deleted_rows = 0

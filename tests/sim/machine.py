@@ -70,6 +70,7 @@ class SimNode:
         self.server: SimulatedServer | None = None
         self.log_worker: SimulatedWorker | None = None
         self.store_worker: SimulatedWorker | None = None
+        self.prefetch_worker: SimulatedWorker | None = None
         self.starting = False
         """True while a process recovers from the disk."""
         self.waiting = False
@@ -191,6 +192,7 @@ class SimNode:
         world = self.world
         loop = self.world.loop
         self.log_worker, self.store_worker = loop.worker(), loop.worker()
+        prefetch_worker = self.prefetch_worker = loop.worker()
         environment = Environment(
             loop=loop,
             disk=self.disk,
@@ -198,7 +200,7 @@ class SimNode:
             log_worker=self.log_worker,
             store_worker=self.store_worker,
             catch_up_worker=loop.worker(),
-            new_prefetch_worker=loop.worker,
+            load_pages=lambda pages: prefetch_worker.submit(self.store.load, pages),
             transport=world.network.endpoint(self.name),
             wall_ms=self.wall_ms,
             rng=loop.random(f"node {self.name} {self.life}"),

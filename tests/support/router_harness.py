@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 from kvapi.v1 import election_pb2
@@ -263,7 +262,7 @@ class RouterHarness:
             router=Router("1", self.map, local, planner, forwarder, self._is_healthy),
             work_queue=work_queue,
             prefetcher=Prefetcher(
-                driver, MemoryStore(), {}, WorkMeter(), work_queue, partial(InlineWorker, self.loop)
+                driver, MemoryStore(), {}, WorkMeter(), work_queue, lambda pages: self.loop.create_future()
             ),
         )
 

@@ -38,7 +38,7 @@ def make_injector(
         log_worker=nothing,
         store_worker=nothing,
         catch_up_worker=nothing,
-        new_prefetch_worker=nothing,
+        load_pages=nothing,
         transport=nothing,
         wall_ms=lambda: WALL_MS + round(loop.time() * 1000),
         rng=random.Random(1),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 import resource
+import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from itertools import islice
@@ -118,6 +119,17 @@ def test_span_of_a_whole_shard_takes_few_rounds(evicted: Evict) -> None:
 def test_count_needs_no_overflow_pages(evicted: Evict) -> None:
     keys_bytes = load(evicted(), Span(key(0), key(1_000), 1_000, WORK_MAX, keys_only=True))
     assert keys_bytes < load(evicted(), Span(key(0), key(1_000), 1_000, WORK_MAX)) / 2
+
+
+def test_requested_pages_arrive_in_the_background(evicted: Evict) -> None:
+    store = evicted()
+    pages, _ = store.missing_pages(1, key(1_500), WORK_MAX)
+    assert not store.has(pages)
+    assert store.request(pages)
+    deadline = time.monotonic() + 30
+    while not store.has(pages):
+        assert time.monotonic() < deadline
+        time.sleep(0.001)
 
 
 def test_probe_does_not_read_the_disk(evicted: Evict) -> None:

@@ -1,4 +1,4 @@
-"""Tests that rows which are not in the page cache are loaded by threads, and never on the event loop."""
+"""Tests that rows which are not in the page cache are loaded in the background, and never on the event loop."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import pytest
 
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, Get, Put
-from kvnode.runtime import prefetch
 from kvnode.shard.row_layout import CHANGE, DATA
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.etcd.caller import ALL, create
@@ -31,7 +30,7 @@ async def evict(cluster: SimulatedCluster) -> None:
     await asyncio.sleep(0.1)
 
 
-async def assert_only_threads_read(cluster: SimulatedCluster, work: Callable[[], Awaitable[Any]]) -> None:
+async def assert_rows_are_prefetched(cluster: SimulatedCluster, work: Callable[[], Awaitable[Any]]) -> None:
     await evict(cluster)
     before = loaded_bytes(cluster)
     await work()
@@ -47,11 +46,12 @@ def loaded_bytes(cluster: SimulatedCluster) -> int:
     return sum(cluster.node(name).storage.prefetcher.loaded_bytes for name in cluster.nodes)
 
 
-def slow_reads(cluster: SimulatedCluster, name: str) -> list[SimulatedWorker]:
-    """Give a node all its prefetch threads now, and return them."""
-    workers = [cluster.loop.worker() for _ in range(prefetch.THREADS_MAX)]
-    cluster.node(name).storage.prefetcher._idle[:] = workers
-    return workers
+def hang_reads(cluster: SimulatedCluster, name: str) -> SimulatedWorker:
+    """Stop a node's disk reads, and return the worker that runs them."""
+    worker = cluster.nodes[name].prefetch_worker
+    assert worker is not None
+    worker.hang()
+    return worker
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
@@ -85,7 +85,7 @@ def test_native_requests_read_no_uncached_rows_on_the_event_loop(nodes: int) -> 
             watch,
             lambda: kv.delete_prefix("k1"),
         ):
-            await assert_only_threads_read(cluster, work)
+            await assert_rows_are_prefetched(cluster, work)
 
     check()
 
@@ -99,7 +99,7 @@ async def test_expiry_and_garbage_collection_read_no_uncached_keys_on_the_event_
         await kv.put(key, "v", ttl=5)
         await cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"leased" + key.encode(), lease=lease))
     machine = cluster.node("n1").replicas[0].machine
-    await assert_only_threads_read(cluster, lambda: cluster.until(lambda: not machine.keys))
+    await assert_rows_are_prefetched(cluster, lambda: cluster.until(lambda: not machine.keys))
     await cluster.until(lambda: not machine.tombstones)
     monkeypatch.setattr(cluster.node("n1").storage.shard_gc, "every_second", lambda: None)
     await kv.delete("k")
@@ -108,7 +108,7 @@ async def test_expiry_and_garbage_collection_read_no_uncached_keys_on_the_event_
         monkeypatch.undo()
         await cluster.until(lambda: not machine.tombstones)
 
-    await assert_only_threads_read(cluster, collect_tombstone)
+    await assert_rows_are_prefetched(cluster, collect_tombstone)
 
 
 @on_simulated_cluster()
@@ -134,7 +134,7 @@ async def test_keyspace_requests_read_no_uncached_rows_on_the_event_loop(
         watch,
         lambda: etcd.call("DeleteRange", key=b"k1", range_end=b"k2"),
     ):
-        await assert_only_threads_read(cluster, work)
+        await assert_rows_are_prefetched(cluster, work)
 
 
 @on_simulated_cluster()
@@ -144,17 +144,14 @@ async def test_cached_key_is_read_and_written_while_cold_reads_wait(
     await kv.put_many(dict.fromkeys(KEYS, "1"))
     await evict(cluster)
     await kv.put(KEYS[0], "2")
-    workers = slow_reads(cluster, "n1")
-    for worker in workers:
-        worker.hang()
+    worker = hang_reads(cluster, "n1")
     n1 = cluster.stub("n1")
     cold = asyncio.gather(*(n1.Get(kv_pb2.GetRequest(key=key.encode())) for key in KEYS[1:]))
     await asyncio.sleep(0.02)
     await n1.Put(kv_pb2.PutRequest(key=KEYS[0].encode(), value=b"3"))
     assert (await n1.Get(kv_pb2.GetRequest(key=KEYS[0].encode()))).value == b"3"
     assert not cold.done()
-    for worker in workers:
-        worker.recover()
+    worker.recover()
     assert {response.value for response in await cold} == {b"1"}
     assert "disk_read" in {stage for _, _, stage in cluster.node("n1").core.telemetry.recorder.latency}
 
@@ -166,7 +163,7 @@ async def test_leader_whose_reads_hang_steps_down_and_its_requests_end(
     """Invariant 6. The write never reaches the WAL, so the WAL alone would not reveal the hung disk."""
     await kv.put(KEYS[0], "1")
     await evict(cluster)
-    slow_reads(cluster, "n1")[-1].hang()
+    hang_reads(cluster, "n1")
     with pytest.raises(Exception, match="while n1 read from its disk"):
         await cluster.stub("n1").Put(kv_pb2.PutRequest(key=KEYS[0].encode()), timeout=5)
     assert cluster.leader().name != "n1"
@@ -201,7 +198,7 @@ async def test_renewal_reads_no_uncached_key_on_the_event_loop(
     async def renew() -> None:
         assert (await cluster.stub("n1").Renew(request, timeout=5)).key_changed == request.leases
 
-    await assert_only_threads_read(cluster, renew)
+    await assert_rows_are_prefetched(cluster, renew)
 
 
 @on_simulated_cluster()
@@ -210,7 +207,6 @@ async def test_renewal_succeeds_although_its_key_cannot_be_loaded_in_time(
 ) -> None:
     request = await renewal_of_changed_key(cluster, kv)
     await evict(cluster)
-    for worker in slow_reads(cluster, "n1"):
-        worker.hang()
+    hang_reads(cluster, "n1")
     renewed = await cluster.stub("n1").Renew(request, timeout=1)
     assert (renewed.ended, renewed.key_changed) == ([], [])
