@@ -1,4 +1,4 @@
-"""Tests that rows which are not in the page cache are loaded in the background, and never on the event loop."""
+"""Tests that uncached rows are loaded in the background, and never on the event loop."""
 
 from __future__ import annotations
 
