@@ -83,14 +83,14 @@ def guess_sides(store: LmdbStore, shards: int, path: str) -> list[str]:
         if any(first) and any(second):
             report.append(
                 f"Shard {shard} has two copies in {path}, because a snapshot was replacing it. The salvage "
-                "guesses that the newest complete copy is the right one. Keys may be missing or outdated."
+                "guesses that the newest copy with all keys is the right one. Writes and leases may be lost."
             )
     store.assume_sides(flagged)
     return report
 
 
 def _read_side(store: Store, shard: Shard) -> _Side:
-    """Describe a side. One that is partly written lacks META, and one that is partly swept lacks keys."""
+    """Describe a side. One that is partly swept lacks keys, and one that is partly written usually META."""
     try:
         rows, _ = store.count(shard, DATA, successor(DATA), sys.maxsize)
         meta = store.get(shard, META)

@@ -151,7 +151,8 @@ def delete_rows(cursor: Any, root: bytes, size_bytes: int, page_bytes: int, pace
         for key, stored in pace(_delete_corrupt_keys(cursor, root, prefix)):
             doomed.append((key, b""))
             size_bytes -= len(key) + len(stored)
-            if size_bytes <= 0:
+            if size_bytes <= 0 and len(doomed) > 1:
+                doomed.pop()  # The row stays, because only it shows that zeroed rows after it are the side's.
                 break
         if doomed:
             for bound in (prefix, doomed[-1][0]):
@@ -176,7 +177,12 @@ def delete_corrupt_rows(cursor: Any, root: bytes) -> None:
 
 
 def _delete_corrupt_keys(cursor: Any, root: bytes, prefix: bytes) -> Iterator[Row]:
-    """Yield the rows under `prefix` whose keys are intact, and delete the side's other rows on the way."""
+    """Yield the rows under `prefix` whose keys are intact, and delete the side's other rows on the way.
+
+    A zeroed row belongs to the side only if it lies between two of its rows.
+    """
+    is_inside = False
+    corrupt_rows = 0
     is_on_row = seek(cursor, prefix, False)
     while is_on_row:
         key, stored = cursor.item()
@@ -184,10 +190,17 @@ def _delete_corrupt_keys(cursor: Any, root: bytes, prefix: bytes) -> Iterator[Ro
             if key[:2] > prefix:
                 return
             if key[:2] == prefix:
+                for _ in range(corrupt_rows if is_inside else 0):
+                    cursor.prev()
+                    cursor.delete()
+                is_inside = True
+                corrupt_rows = 0
                 yield key, stored
         elif checksums.root_of(key, stored) == int.from_bytes(root):
             is_on_row = cursor.delete() and bool(cursor.key())
             continue
+        else:
+            corrupt_rows += 1
         is_on_row = cursor.next()
 
 

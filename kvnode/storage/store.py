@@ -496,7 +496,7 @@ class LmdbStore:
                     for key, value in cursor.iternext():
                         checked += len(key) + len(value)
                         if not checksums.is_intact(key, value):
-                            self._reader.record_corruption(key, value)
+                            self._reader.record_corruption(key, value, after)
                         elif key > after:
                             after = key
                             if checked >= size_bytes:

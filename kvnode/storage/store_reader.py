@@ -14,7 +14,15 @@ import lmdb
 from kvnode.errors import Corrupt, CorruptRow
 from kvnode.storage import checksums
 from kvnode.storage.disk import DiskFailed
-from kvnode.storage.long_keys import LINK_SIZE_BYTES, LOCAL_FLAG, SIDE_FLAG, child_of, end_of, path_of
+from kvnode.storage.long_keys import (
+    CHILD_FLAG,
+    LINK_SIZE_BYTES,
+    LOCAL_FLAG,
+    SIDE_FLAG,
+    child_of,
+    end_of,
+    path_of,
+)
 from kvnode.storage.page_cache import PageCache, Probe
 from kvnode.types import LOCAL_PREFIX, Extent, Shard, Span
 
@@ -63,13 +71,13 @@ class StoreReader:
                 if found == sought and checksums.is_intact(found, stored):
                     return stored[: -checksums.SIZE_BYTES]
                 if found <= sought or not checksums.is_key_intact(found, stored):
-                    self.on_corrupt_row(found, stored, key if found == sought else None)
+                    self.on_corrupt_row(found, stored, sought, key if found == sought else None)
                 has_previous = cursor.prev()
             # The key is absent only if the search has ended between two intact keys that enclose it.
             if has_previous:
                 found, stored = _row_at(cursor)
                 if found >= sought or not checksums.is_key_intact(found, stored):
-                    self.on_corrupt_row(found, stored)
+                    self.on_corrupt_row(found, stored, sought)
             return None
         except lmdb.Error as error:
             raise self.read_error(error) from error
@@ -133,7 +141,7 @@ class StoreReader:
         if len(first) >= LINK_SIZE_BYTES:
             return self._count_by_scan(shard, start, end, rows_max)
         is_on_row = seek(cursor, first, False)
-        while is_on_row and self._verified_key(cursor) < first:
+        while is_on_row and self._verified_key(cursor, first) < first:
             is_on_row = cursor.next()
         if not is_on_row:
             return 0, None
@@ -142,9 +150,9 @@ class StoreReader:
         for key in keys:
             may_be_link = len(key) >= _LINK_SIZE_MIN and len(key) in _LINK_SIZES
             if key >= limit or count == rows_max or may_be_link:
-                following = self._verified_key(cursor)
+                following = self._verified_key(cursor, first)
                 if cursor.prev():
-                    self._verified_key(cursor)
+                    self._verified_key(cursor, first)
                 if following >= limit:
                     return count, None
                 if not may_be_link:
@@ -153,7 +161,7 @@ class StoreReader:
                 return count + scanned, rest
             count += 1
         cursor.last()
-        self._verified_key(cursor)
+        self._verified_key(cursor, first)
         return count, None
 
     def _count_by_scan(
@@ -180,10 +188,10 @@ class StoreReader:
             probe.row(path_of(root, rows)[1])
         return probe.missing, probe.work
 
-    def _verified_key(self, cursor: Any) -> bytes:
+    def _verified_key(self, cursor: Any, near: bytes) -> bytes:
         key, stored = _row_at(cursor)
         if not checksums.is_key_intact(key, stored):
-            self.on_corrupt_row(key, stored)
+            self.on_corrupt_row(key, stored, near)
         return key
 
     def root(self, shard: Shard) -> bytes:
@@ -224,9 +232,14 @@ class StoreReader:
             self._shared = None
         old.clear()  # Freeing a large file is slow, so it happens outside the lock.
 
-    def record_corruption(self, key: bytes, stored: bytes) -> Shard:
-        """Record a corrupt row unless it is inactive, and return the shard that it belongs to."""
+    def record_corruption(self, key: bytes, stored: bytes, near: bytes = b"") -> Shard:
+        """Record a corrupt row unless it is inactive, and return the shard that it belongs to.
+
+        A row that has become zeros counts for the shard of `near`, which is an LMDB key next to it.
+        """
         root = checksums.root_of(key, stored)
+        if root == checksums.UNKNOWN_ROOT and len(near):
+            root = int.from_bytes(near[:2], "big") & ~CHILD_FLAG
         shard = shard_of(root)
         if not self._is_inactive(root):
             self.corrupt_shards[shard] = (
@@ -239,14 +252,14 @@ class StoreReader:
         shard = shard_of(root)
         return shard in self.inactive_bytes and root ^ SIDE_FLAG == int.from_bytes(self.root(shard), "big")
 
-    def on_corrupt_row(self, key: bytes, stored: bytes, whole_key: bytes | None = None) -> None:
+    def on_corrupt_row(self, key: bytes, stored: bytes, near: bytes, whole_key: bytes | None = None) -> None:
         """Record a corrupt row, and raise `CorruptRow` unless corrupt rows are being skipped.
 
         `whole_key` is the key that the row was written under, if the caller knows it.
 
         The error omits the key, because it may be a neighboring key that the reader is not allowed to see.
         """
-        shard = self.record_corruption(key, stored)
+        shard = self.record_corruption(key, stored, near)
         if self.skipped is None:
             raise CorruptRow(
                 f"shard {shard}: a stored row is corrupt on this node; other replicas may have it intact",
@@ -339,12 +352,12 @@ class Rows:
                 if is_inside and len(key) < LINK_SIZE_BYTES and checksums.is_intact(key, stored):
                     return self._path + key[len(self._node) :], stored[: -checksums.SIZE_BYTES]
                 if not checksums.is_key_intact(key, stored):
-                    self._reader.on_corrupt_row(key, stored)
+                    self._reader.on_corrupt_row(key, stored, self._node)
                 elif not is_inside:
                     if is_below == self._reverse:
                         break
                 elif len(key) < LINK_SIZE_BYTES:
-                    self._reader.on_corrupt_row(key, stored, self._path + key[len(self._node) :])
+                    self._reader.on_corrupt_row(key, stored, self._node, self._path + key[len(self._node) :])
                 else:
                     child = self._behind(key)
                     row = child._next()

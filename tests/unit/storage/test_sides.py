@@ -256,6 +256,25 @@ def test_zeroed_row_of_another_shard_is_not_deleted_as_inactive(tmp_path: Path) 
             list(store.scan(1, b"", None))
 
 
+@pytest.mark.parametrize("step_bytes", [1, 1 << 20])
+def test_zeroed_rows_within_a_shard_count_for_it_and_are_repaired(tmp_path: Path, step_bytes: int) -> None:
+    with opened(tmp_path) as store:
+        store.commit({0: OLD[:20], 1: OLD[:20], 2: OLD[:20]})
+    file = tmp_path / "data.mdb"
+    for row in (b"\0\1" + b"".join(each) for each in OLD[9:12]):
+        file.write_bytes(re.sub(b"(?s).{8}%s.{8}" % row, bytes(len(row) + 16), file.read_bytes()))
+    with opened(tmp_path) as store:
+        with pytest.raises(CorruptRow):
+            list(store.scan(1, b"", None))
+        assert set(store.corrupt_shards) == scrubbed(store) == {1}
+        store.stage(1, NEW)
+        store.switch(1, keeps_local=True)
+        while not store.sweep(1, step_bytes, iter):
+            pass
+        assert not scrubbed(store)
+        assert [rows_of(store, shard) for shard in range(3)] == [OLD[:20], NEW, OLD[:20]]
+
+
 @pytest.mark.parametrize("row", [0, 297, 298, 299])
 @pytest.mark.parametrize(("byte", "mask"), [(0, 0x80), (0, 0x40), (2, 0x40), (5, 0x10)])
 @pytest.mark.parametrize("switches", [0, 1])
