@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import random
 import resource
-import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from itertools import islice
@@ -21,6 +20,7 @@ from kvnode.storage.page_cache import PageCache, Probe
 from kvnode.storage.store import LmdbStore
 from kvnode.storage.write_back import DATA_NAME
 from kvnode.types import Span
+from tests.support.harness import until
 
 MIB = 1024 * 1024
 WORK_MAX = 120_000
@@ -126,10 +126,7 @@ def test_requested_pages_arrive_in_the_background(evicted: Evict) -> None:
     pages, _ = store.missing_pages(1, key(1_500), WORK_MAX)
     assert not store.has(pages)
     assert store.request(pages)
-    deadline = time.monotonic() + 30
-    while not store.has(pages):
-        assert time.monotonic() < deadline
-        time.sleep(0.001)
+    until(lambda: store.has(pages), "the pages are cached")
 
 
 def test_probe_does_not_read_the_disk(evicted: Evict) -> None:

@@ -267,7 +267,8 @@ class _FailingEnvironment:
     [
         (lmdb.DiskError("No space left on device"), OutOfSpace),
         (lmdb.Error("mdb_txn_commit: Disk quota exceeded"), OutOfSpace),
-        (lmdb.Error("mdb_txn_commit: Input/output error"), DiskFailed),
+        (lmdb.Error("mdb_txn_commit: Input/output error"), OutOfSpace),
+        (lmdb.Error("mdb_txn_commit: Read-only file system"), DiskFailed),
         (lmdb.PanicError("meta"), DiskFailed),
     ],
 )
