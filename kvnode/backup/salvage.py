@@ -59,7 +59,7 @@ class SurvivingDataDir(NamedTuple):
 
 
 class _Side(NamedTuple):
-    """What one side of a shard contains. The greater of two sides is more likely to be the active one."""
+    """The contents of one side of a shard. The greater of two sides is more likely to be the active one."""
 
     has_all_keys: bool = False
     applied: Index = 0
@@ -295,7 +295,7 @@ class Salvage:
 def _acknowledged_warning(
     shard: Shard, left_out: Sequence[Entry], sources: Sequence[SurvivingDataDir]
 ) -> str:
-    """Say whether clients may have been told that the entries which a salvage leaves out took effect."""
+    """Say whether clients may have received acknowledgements for the entries that a salvage leaves out."""
     stop = left_out[0].index
     applied = 0
     committed = 0

@@ -53,7 +53,7 @@ class ShardQueue:
         return count
 
     def keep_place(self, me: Txn) -> None:
-        """Hold back all younger waiters until the transaction is queued, has a claim, or gives up its place.
+        """Hold back all younger waiters until the transaction is queued, has a claim, or releases its place.
 
         There is no room to find out which of them conflict with it.
         """

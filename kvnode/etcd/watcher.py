@@ -131,7 +131,7 @@ class KeyspaceWatcher:
         return self.is_readable or self._watchers.is_waiting_for_disk(self)
 
     def is_before_large_revision(self) -> bool:
-        """Return True if the next revision has so many changes that reading it is expensive."""
+        """Return True if the next revision is expensive to read, because it has many changes."""
         keyspace = self._current_keyspace()
         if self._replica.installing or self.revision >= keyspace.info.revision:
             return False

@@ -290,7 +290,7 @@ class Snapshots:
     async def _receive(
         self, incoming: IncomingSnapshot, request: replication_pb2.InstallSnapshotRequest
     ) -> bool:
-        """Take a chunk, and write a step if one is complete. Return False if the transfer cannot go on."""
+        """Take a chunk, and write a step if one is complete. Return False if the transfer must end."""
         replica = incoming.replica
         if request.offset == 0:
             await self.sweeper.clear(replica.shard)
@@ -370,7 +370,7 @@ class Snapshots:
         return True
 
     def discard_abandoned(self) -> None:
-        """Delete the rows of the transfers that their senders have given up."""
+        """Delete the rows of the transfers that their senders have abandoned."""
         timeout = ABANDONED_AFTER if self.space.wants_inactive_bytes else STALLED_AFTER
         for incoming in list(self._incoming.values()):
             if self._is_idle(incoming, timeout):

@@ -257,7 +257,7 @@ class Operation(Expiring):
         if self._has_prefetched:
             self._has_prefetched = False
             return False
-        # A long count goes on after `deadline`, but none of its waits may be longer than any other.
+        # A long count continues after `deadline`, but none of its waits may be longer than any other.
         latest = self.services.driver.time() + limits.REQUEST_WAIT_S_MAX
         until = min(max(self.deadline, self.context.caller_deadline), latest)
         prefetch = Prefetch(self.services.prefetcher, partial(self._on_prefetched, then, until), until)

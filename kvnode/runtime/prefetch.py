@@ -1,7 +1,7 @@
 """Loads the store's uncached pages before they are read, so that the event loop does not wait (ADR 33).
 
 While a part of the store is not cached, a request or a log entry first probes the rows that it will read. If
-all their pages are cached, it continues at once. Otherwise it waits while other work goes on.
+all their pages are cached, it continues at once. Otherwise it waits while other work runs.
 
 Prefetching only delays reads, and never changes their results. Every prefetch ends, even if its pages cannot
 be read or are evicted again.

@@ -104,8 +104,8 @@ class WorkQueue:
                 self._queues[name] = queue
             try:
                 resume()
-            except InvariantViolated as error:
-                self._on_fatal(error)
+            except InvariantViolated as violated:  # See findings/mypyc_except_reuses_name.sh.
+                self._on_fatal(violated)
             except Exception as error:  # A bug in one call must not strand the others.
                 self._loop.call_exception_handler({"message": "a deferred call failed", "exception": error})
             self._meter.total += 1

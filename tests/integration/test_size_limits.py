@@ -151,19 +151,25 @@ async def test_rows_survive_snapshot_restart_backup_and_export(tmp_path: Path) -
             assert {item.key: item.value async for item in kv.range(prefix="{")} == large
 
 
+@pytest.fixture
+def kvwire_node() -> Iterator[Playground]:
+    """Run one node on kvwire, whichever transport the other tests use."""
+    with start_cluster(nodes=1, transport="kvwire") as node:
+        yield node
+
+
 @pytest.mark.any_transport
-async def test_unread_responses_on_many_connections_are_cancelled(
-    cluster: Playground, client: kvclient.AsyncClient
-) -> None:
+async def test_unread_responses_on_many_connections_are_cancelled(kvwire_node: Playground) -> None:
     """Only kvwire tells the node when a response has been sent. Its other clients are still served."""
-    await client.put("unread", largest(0))
+    async with harness.connect(kvwire_node) as client:
+        await client.put("unread", largest(0))
     batch = kv_pb2.BatchRequest(operations=[{"get": {"key": b"unread"}}] * 5).SerializeToString()
     async with AsyncExitStack() as stack:
-        peers = [await stack.enter_async_context(raw.connect(cluster.endpoints[0])) for _ in range(10)]
+        peers = [await stack.enter_async_context(raw.connect(kvwire_node.endpoints[0])) for _ in range(10)]
         for peer in peers:
             peer.refills = False
             await peer.send(h2.request(1, "/kvapi.v1.KV/Batch"), h2.data(1, h2.message(batch), end=True))
             await peer.take(h2.HEADERS, 1)
         await peers[0].take(h2.RST_STREAM, 1)
-        async with harness.connect_node(cluster.endpoints[0]) as node:
+        async with harness.connect_node(kvwire_node.endpoints[0]) as node:
             assert (await node.kv.Get(kv_pb2.GetRequest(key=b"unread"), timeout=30)).value == largest(0)

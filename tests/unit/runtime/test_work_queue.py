@@ -44,6 +44,7 @@ async def test_coroutines_do_not_reserve_more_than_one_iteration_allows() -> Non
 
 
 async def test_violated_invariant_halts_the_node_and_no_failure_strands_later_calls() -> None:
+    """With mypyc 2.4.1, this also needs different names for the two errors in the queue's handlers."""
     loop = asyncio.get_running_loop()
     fatal: list[BaseException] = []
     logged: list[BaseException] = []

@@ -126,7 +126,7 @@ def test_requested_pages_arrive_in_the_background(evicted: Evict) -> None:
     pages, _ = store.missing_pages(1, key(1_500), WORK_MAX)
     assert not store.has(pages)
     assert store.request(pages)
-    until(lambda: store.has(pages), "the pages are cached")
+    until(lambda: store.has(pages), what="the requested pages")
 
 
 def test_probe_does_not_read_the_disk(evicted: Evict) -> None:

@@ -109,7 +109,7 @@ async def test_link_that_is_broken_when_a_node_returns_is_detected(
     await cluster.until(lambda: set(leaders(cluster)) == {"n1", "n2"})
     before = terms(cluster)
     await asyncio.sleep(RECOVERY_S_MAX)
-    assert terms(cluster) == before, "a node that nobody reaches must not move the leaderships of the others"
+    assert terms(cluster) == before, "an unreachable node must not move the leaderships of the others"
     cluster.network.heal()
     break_link(cluster)
     await until_n1_leads_all(cluster)

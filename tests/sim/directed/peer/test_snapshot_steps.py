@@ -251,6 +251,7 @@ async def test_replica_that_stopped_at_a_corrupt_key_of_another_side_is_repaired
     assert follower.replicas[0].machine.version(KEYS[0])
 
 
+@pytest.mark.interpreted
 @on_simulated_cluster(shards=2)
 async def test_failed_sync_of_a_step_is_fatal_although_its_rpc_was_cancelled(
     cluster: SimulatedCluster, kv: AsyncClient

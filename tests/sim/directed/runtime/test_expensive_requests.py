@@ -149,6 +149,7 @@ def large_token(shards: int) -> bytes:
     return kv_pb2.SessionToken(positions=positions).SerializeToString()
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("kind", ["get", "put"])
 @on_simulated_cluster(nodes=1)
 async def test_operations_with_large_session_tokens_take_turns(
@@ -170,6 +171,7 @@ async def test_range_returns_a_large_session_token_only_once(
     assert [len(token.positions) for token in tokens] == [1, 1, 1, 100]
 
 
+@pytest.mark.interpreted
 @on_simulated_cluster(nodes=1)
 async def test_requests_for_a_large_revision_take_turns(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     etcd = await create(cluster)

@@ -135,6 +135,7 @@ def test_search_among_large_keys_is_charged_and_stops_early() -> None:
     assert sequences.SCAN_WORK_MAX <= machine.meter.total - before < 2 * sequences.SCAN_WORK_MAX
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("how", ["put", "transaction", "two phases"])
 def test_entry_is_refused_when_too_many_names_are_taken(monkeypatch: pytest.MonkeyPatch, how: str) -> None:
     monkeypatch.setattr(sequences, "SCAN_WORK_MAX", 1)
