@@ -66,7 +66,7 @@ REQUEST_SIZE_BYTES_MAX: Final = 4 * 1024 * 1024
 """The size of a whole request or batch. It bounds how much a client can make the server buffer."""
 
 REQUEST_PARTS_MAX: Final = 20_000
-"""The nested messages of one request. Decoding stops there. A valid request has far fewer."""
+"""The nested messages and list items of one request. Decoding stops there. A valid request has far fewer."""
 
 BATCH_OPERATIONS_MAX: Final = 1_024
 TRANSACTION_OPERATIONS_MAX: Final = 128

@@ -40,6 +40,7 @@ from kvnode.api.topology import TopologyHandlers
 from kvnode.api.transaction_admin import TransactionAdmin
 from kvnode.api.validation.malformed import DecodingServer
 from kvnode.api.watch_handler import serve_watches
+from kvnode.codec import protobuf
 from kvnode.etcd.port import Port
 from kvnode.etcd.session import Backend
 from kvnode.metrics import collectors
@@ -225,7 +226,7 @@ def add_services(
     cluster_pb2_grpc.add_ClusterServicer_to_server(build_cluster_service(node, authenticator, metrics), safe)
     access_pb2_grpc.add_AccessServicer_to_server(access, safe)
     backup_pb2_grpc.add_BackupServicer_to_server(BackupService(node.serving.backups), safe)
-    peer.add_to(safe)
+    peer.add_to(DecodingServer(server, protobuf.UNLIMITED))
     for service, handlers in peer.inline_handlers().items():
         server.add_inline_handlers(service, handlers)
 

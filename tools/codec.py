@@ -261,7 +261,7 @@ def class_of(descriptor: Any) -> Iterator[str]:
     yield "        try:"
     yield f"            return {name}.read(Reader(data, parts_max), len(data))"
     yield "        except UnusualEncoding:"
-    yield f"            data = protobuf.normalize({library}, data)"
+    yield f"            data = protobuf.normalize({library}, data, parts_max)"
     yield f"        return {name}.read(Reader(data, parts_max), len(data))"
 
     yield "    @staticmethod"
@@ -275,7 +275,7 @@ def class_of(descriptor: Any) -> Iterator[str]:
         yield f"        has_{oneof} = False"
     if fields:
         yield "        while reader.at < end:"
-        yield "            tag = reader.uint64()"
+        yield "            tag = reader.tag()"
         for number, field in enumerate(fields):
             condition, *statements = field.read()
             yield from indented([f"{'elif' if number else 'if'} {condition}", *statements], 3)

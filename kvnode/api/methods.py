@@ -9,6 +9,8 @@ from google.protobuf.message import DecodeError
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
+from kvnode.codec import protobuf
+from kvnode.codec.errors import TooManyParts
 from kvnode.codec.messages import (
     BatchRequest,
     DeletePrefixRequest,
@@ -18,10 +20,8 @@ from kvnode.codec.messages import (
     KeyspaceRequest,
     PutRequest,
     RangeRequest,
-    RevokeCommand,
     TxnRequest,
 )
-from kvnode.codec.protobuf import TooManyParts
 from kvnode.errors import InvalidRequest
 from kvnode.shard.keyspace.kinds import is_logged
 
@@ -67,24 +67,19 @@ class Method:
                 raise InvalidRequest("request", size)
         try:
             return self._decode(message, limits.REQUEST_PARTS_MAX)
-        except DecodeError as error:
-            raise InvalidRequest("request", f"cannot be parsed: {error}") from None
         except TooManyParts:
             raise InvalidRequest(
                 "request",
-                f"has too many operations; the limit is {limits.BATCH_OPERATIONS_MAX} for a batch and "
-                f"{limits.TRANSACTION_OPERATIONS_MAX} for a transaction",
+                f"has too many operations or fields; the limit is {limits.BATCH_OPERATIONS_MAX} for a batch, "
+                f"{limits.TRANSACTION_OPERATIONS_MAX} for a transaction and {limits.RENEW_LEASES_MAX} for a "
+                "renewal",
             ) from None
+        except DecodeError as error:
+            raise InvalidRequest("request", f"cannot be parsed: {error}") from None
 
 
 def _with_library(name: str, request_class: Any) -> Method:
-    return Method(name, lambda message, _: request_class.FromString(message))
-
-
-def _decode_revoke(message: bytes, parts_max: int) -> kv_pb2.RevokeRequest:
-    """Decode the request as the command with the same fields, because the library does not count parts."""
-    command = RevokeCommand.decode(message, parts_max)
-    return kv_pb2.RevokeRequest(lease=command.lease, allowed_prefixes=command.allowed_prefixes)
+    return Method(name, lambda message, parts_max: protobuf.parse(request_class, message, parts_max))
 
 
 METHODS: Final = (
@@ -99,7 +94,7 @@ METHODS: Final = (
     _with_library("Operation", kv_pb2.OperationRequest),
     _with_library("Grant", kv_pb2.GrantRequest),
     _with_library("Renew", kv_pb2.RenewRequest),
-    Method("Revoke", _decode_revoke),
+    _with_library("Revoke", kv_pb2.RevokeRequest),
     _with_library("Leases", kv_pb2.LeasesRequest),
 )
 KEYSPACE: Final = Method("Keyspace", KeyspaceRequest.decode, KEYSPACES_SERVICE)

@@ -51,7 +51,7 @@ class TraceContext(protobuf.Message):
         try:
             return TraceContext.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(message_pb2.TraceContext, data)
+            data = protobuf.normalize(message_pb2.TraceContext, data, parts_max)
         return TraceContext.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -59,7 +59,7 @@ class TraceContext(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = TraceContext()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.traceparent = reader.text()
             elif tag == 18:
@@ -152,7 +152,7 @@ class Message(protobuf.Message):
         try:
             return Message.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(message_pb2.Message, data)
+            data = protobuf.normalize(message_pb2.Message, data, parts_max)
         return Message.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -160,7 +160,7 @@ class Message(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = Message()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.id = reader.uint64()
             elif tag == 18:
@@ -239,7 +239,7 @@ class ShardHeartbeat(protobuf.Message):
         try:
             return ShardHeartbeat.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(failure_detection_pb2.ShardHeartbeat, data)
+            data = protobuf.normalize(failure_detection_pb2.ShardHeartbeat, data, parts_max)
         return ShardHeartbeat.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -247,7 +247,7 @@ class ShardHeartbeat(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = ShardHeartbeat()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.shard = reader.uint32()
             elif tag == 16:
@@ -356,7 +356,7 @@ class HeartbeatRequest(protobuf.Message):
         try:
             return HeartbeatRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(failure_detection_pb2.HeartbeatRequest, data)
+            data = protobuf.normalize(failure_detection_pb2.HeartbeatRequest, data, parts_max)
         return HeartbeatRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -364,7 +364,7 @@ class HeartbeatRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = HeartbeatRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.message is None:
                 decoded.message = Message.read(reader, reader.enter())
             elif tag == 16:
@@ -424,7 +424,7 @@ class ShardAck(protobuf.Message):
         try:
             return ShardAck.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(failure_detection_pb2.ShardAck, data)
+            data = protobuf.normalize(failure_detection_pb2.ShardAck, data, parts_max)
         return ShardAck.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -432,7 +432,7 @@ class ShardAck(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = ShardAck()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.shard = reader.uint32()
             elif tag == 16:
@@ -534,7 +534,7 @@ class HeartbeatResponse(protobuf.Message):
         try:
             return HeartbeatResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(failure_detection_pb2.HeartbeatResponse, data)
+            data = protobuf.normalize(failure_detection_pb2.HeartbeatResponse, data, parts_max)
         return HeartbeatResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -542,7 +542,7 @@ class HeartbeatResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = HeartbeatResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.message is None:
                 decoded.message = Message.read(reader, reader.enter())
             elif tag == 16:
@@ -608,7 +608,7 @@ class EtcdResponseHeader(protobuf.Message):
         try:
             return EtcdResponseHeader.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdResponseHeader, data)
+            data = protobuf.normalize(etcd_pb2.EtcdResponseHeader, data, parts_max)
         return EtcdResponseHeader.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -616,7 +616,7 @@ class EtcdResponseHeader(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = EtcdResponseHeader()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.cluster_id = reader.uint64()
             elif tag == 16:
@@ -675,7 +675,7 @@ class EtcdKeyValue(protobuf.Message):
         try:
             return EtcdKeyValue.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdKeyValue, data)
+            data = protobuf.normalize(etcd_pb2.EtcdKeyValue, data, parts_max)
         return EtcdKeyValue.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -683,7 +683,7 @@ class EtcdKeyValue(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = EtcdKeyValue()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.key = reader.blob()
             elif tag == 16:
@@ -740,7 +740,7 @@ class EtcdRangeResponse(protobuf.Message):
         try:
             return EtcdRangeResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdRangeResponse, data)
+            data = protobuf.normalize(etcd_pb2.EtcdRangeResponse, data, parts_max)
         return EtcdRangeResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -748,7 +748,7 @@ class EtcdRangeResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = EtcdRangeResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.header is None:
                 decoded.header = EtcdResponseHeader.read(reader, reader.enter())
             elif tag == 18:
@@ -790,7 +790,7 @@ class EtcdPutResponse(protobuf.Message):
         try:
             return EtcdPutResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdPutResponse, data)
+            data = protobuf.normalize(etcd_pb2.EtcdPutResponse, data, parts_max)
         return EtcdPutResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -798,7 +798,7 @@ class EtcdPutResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = EtcdPutResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.header is None:
                 decoded.header = EtcdResponseHeader.read(reader, reader.enter())
             elif tag == 18 and decoded.prev_kv is None:
@@ -843,7 +843,7 @@ class EtcdDeleteRangeResponse(protobuf.Message):
         try:
             return EtcdDeleteRangeResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdDeleteRangeResponse, data)
+            data = protobuf.normalize(etcd_pb2.EtcdDeleteRangeResponse, data, parts_max)
         return EtcdDeleteRangeResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -851,7 +851,7 @@ class EtcdDeleteRangeResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = EtcdDeleteRangeResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.header is None:
                 decoded.header = EtcdResponseHeader.read(reader, reader.enter())
             elif tag == 16:
@@ -917,7 +917,7 @@ class EtcdResponseOp(protobuf.Message):
         try:
             return EtcdResponseOp.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdResponseOp, data)
+            data = protobuf.normalize(etcd_pb2.EtcdResponseOp, data, parts_max)
         return EtcdResponseOp.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -926,7 +926,7 @@ class EtcdResponseOp(protobuf.Message):
         decoded = EtcdResponseOp()
         has_response = False
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and not has_response:
                 has_response = True
                 decoded.response_range = EtcdRangeResponse.read(reader, reader.enter())
@@ -979,7 +979,7 @@ class EtcdTxnResponse(protobuf.Message):
         try:
             return EtcdTxnResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdTxnResponse, data)
+            data = protobuf.normalize(etcd_pb2.EtcdTxnResponse, data, parts_max)
         return EtcdTxnResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -988,7 +988,7 @@ class EtcdTxnResponse(protobuf.Message):
         reader.nest(1)
         decoded = EtcdTxnResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.header is None:
                 decoded.header = EtcdResponseHeader.read(reader, reader.enter())
             elif tag == 16:
@@ -1029,7 +1029,7 @@ class EtcdLeaseResponse(protobuf.Message):
         try:
             return EtcdLeaseResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdLeaseResponse, data)
+            data = protobuf.normalize(etcd_pb2.EtcdLeaseResponse, data, parts_max)
         return EtcdLeaseResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -1037,7 +1037,7 @@ class EtcdLeaseResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = EtcdLeaseResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.header is None:
                 decoded.header = EtcdResponseHeader.read(reader, reader.enter())
             elif tag == 16:
@@ -1091,7 +1091,7 @@ class EtcdLeaseTimeToLiveResponse(protobuf.Message):
         try:
             return EtcdLeaseTimeToLiveResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdLeaseTimeToLiveResponse, data)
+            data = protobuf.normalize(etcd_pb2.EtcdLeaseTimeToLiveResponse, data, parts_max)
         return EtcdLeaseTimeToLiveResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -1099,7 +1099,7 @@ class EtcdLeaseTimeToLiveResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = EtcdLeaseTimeToLiveResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.header is None:
                 decoded.header = EtcdResponseHeader.read(reader, reader.enter())
             elif tag == 16:
@@ -1137,7 +1137,7 @@ class EtcdLeaseRequest(protobuf.Message):
         try:
             return EtcdLeaseRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdLeaseRequest, data)
+            data = protobuf.normalize(etcd_pb2.EtcdLeaseRequest, data, parts_max)
         return EtcdLeaseRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -1145,7 +1145,7 @@ class EtcdLeaseRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = EtcdLeaseRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.ID = reader.int64()
             else:
@@ -1181,7 +1181,7 @@ class EtcdLeaseLeasesResponse(protobuf.Message):
         try:
             return EtcdLeaseLeasesResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdLeaseLeasesResponse, data)
+            data = protobuf.normalize(etcd_pb2.EtcdLeaseLeasesResponse, data, parts_max)
         return EtcdLeaseLeasesResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -1189,7 +1189,7 @@ class EtcdLeaseLeasesResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = EtcdLeaseLeasesResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.header is None:
                 decoded.header = EtcdResponseHeader.read(reader, reader.enter())
             elif tag == 18:
@@ -1237,7 +1237,7 @@ class EtcdHashResponse(protobuf.Message):
         try:
             return EtcdHashResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdHashResponse, data)
+            data = protobuf.normalize(etcd_pb2.EtcdHashResponse, data, parts_max)
         return EtcdHashResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -1245,7 +1245,7 @@ class EtcdHashResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = EtcdHashResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.header is None:
                 decoded.header = EtcdResponseHeader.read(reader, reader.enter())
             elif tag == 16:
@@ -1290,7 +1290,7 @@ class EtcdEvent(protobuf.Message):
         try:
             return EtcdEvent.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdEvent, data)
+            data = protobuf.normalize(etcd_pb2.EtcdEvent, data, parts_max)
         return EtcdEvent.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -1298,7 +1298,7 @@ class EtcdEvent(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = EtcdEvent()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.type = reader.int32()
             elif tag == 18 and decoded.kv is None:
@@ -1374,7 +1374,7 @@ class EtcdWatchResponse(protobuf.Message):
         try:
             return EtcdWatchResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdWatchResponse, data)
+            data = protobuf.normalize(etcd_pb2.EtcdWatchResponse, data, parts_max)
         return EtcdWatchResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -1382,7 +1382,7 @@ class EtcdWatchResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = EtcdWatchResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.header is None:
                 decoded.header = EtcdResponseHeader.read(reader, reader.enter())
             elif tag == 16:
@@ -1431,7 +1431,7 @@ class KeyspaceRetention(protobuf.Message):
         try:
             return KeyspaceRetention.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(keyspaces_pb2.KeyspaceRetention, data)
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceRetention, data, parts_max)
         return KeyspaceRetention.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -1439,7 +1439,7 @@ class KeyspaceRetention(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = KeyspaceRetention()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.age_ms = reader.uint64()
             elif tag == 16:
@@ -1475,7 +1475,7 @@ class KeyspaceEndpoint(protobuf.Message):
         try:
             return KeyspaceEndpoint.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(keyspaces_pb2.KeyspaceEndpoint, data)
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceEndpoint, data, parts_max)
         return KeyspaceEndpoint.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -1483,7 +1483,7 @@ class KeyspaceEndpoint(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = KeyspaceEndpoint()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.node = reader.text()
             elif tag == 18:
@@ -1587,7 +1587,7 @@ class KeyspaceInfo(protobuf.Message):
         try:
             return KeyspaceInfo.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(keyspaces_pb2.KeyspaceInfo, data)
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceInfo, data, parts_max)
         return KeyspaceInfo.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -1595,7 +1595,7 @@ class KeyspaceInfo(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = KeyspaceInfo()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.name = reader.text()
             elif tag == 16:
@@ -1680,7 +1680,7 @@ class KeyspaceStatus(protobuf.Message):
         try:
             return KeyspaceStatus.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(keyspaces_pb2.KeyspaceStatus, data)
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceStatus, data, parts_max)
         return KeyspaceStatus.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -1688,7 +1688,7 @@ class KeyspaceStatus(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = KeyspaceStatus()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.header is None:
                 decoded.header = EtcdResponseHeader.read(reader, reader.enter())
             elif tag == 18 and decoded.info is None:
@@ -1730,7 +1730,7 @@ class KeyspaceList(protobuf.Message):
         try:
             return KeyspaceList.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(keyspaces_pb2.KeyspaceList, data)
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceList, data, parts_max)
         return KeyspaceList.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -1738,7 +1738,7 @@ class KeyspaceList(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = KeyspaceList()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.keyspaces.append(KeyspaceStatus.read(reader, reader.enter()))
             else:
@@ -1768,7 +1768,7 @@ class EtcdHeaderResponse(protobuf.Message):
         try:
             return EtcdHeaderResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdHeaderResponse, data)
+            data = protobuf.normalize(etcd_pb2.EtcdHeaderResponse, data, parts_max)
         return EtcdHeaderResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -1776,7 +1776,7 @@ class EtcdHeaderResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = EtcdHeaderResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.header is None:
                 decoded.header = EtcdResponseHeader.read(reader, reader.enter())
             else:
@@ -1907,7 +1907,7 @@ class KeyspaceResponse(protobuf.Message):
         try:
             return KeyspaceResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(keyspaces_pb2.KeyspaceResponse, data)
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceResponse, data, parts_max)
         return KeyspaceResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -1916,7 +1916,7 @@ class KeyspaceResponse(protobuf.Message):
         decoded = KeyspaceResponse()
         has_result = False
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and not has_result:
                 has_result = True
                 decoded.range = EtcdRangeResponse.read(reader, reader.enter())
@@ -2003,7 +2003,7 @@ class RequestId(protobuf.Message):
         try:
             return RequestId.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.RequestId, data)
+            data = protobuf.normalize(kv_pb2.RequestId, data, parts_max)
         return RequestId.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -2011,7 +2011,7 @@ class RequestId(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = RequestId()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.session = reader.blob()
             elif tag == 16:
@@ -2132,7 +2132,7 @@ class PutRequest(protobuf.Message):
         try:
             return PutRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.PutRequest, data)
+            data = protobuf.normalize(kv_pb2.PutRequest, data, parts_max)
         return PutRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -2140,7 +2140,7 @@ class PutRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = PutRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.key = reader.blob()
             elif tag == 18:
@@ -2219,7 +2219,7 @@ class Turn(protobuf.Message):
         try:
             return Turn.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.Turn, data)
+            data = protobuf.normalize(kv_pb2.Turn, data, parts_max)
         return Turn.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -2227,7 +2227,7 @@ class Turn(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = Turn()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.transaction = reader.blob()
             elif tag == 16:
@@ -2293,7 +2293,7 @@ class GetRequest(protobuf.Message):
         try:
             return GetRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.GetRequest, data)
+            data = protobuf.normalize(kv_pb2.GetRequest, data, parts_max)
         return GetRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -2301,7 +2301,7 @@ class GetRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = GetRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.key = reader.blob()
             elif tag == 16:
@@ -2389,7 +2389,7 @@ class DeleteRequest(protobuf.Message):
         try:
             return DeleteRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.DeleteRequest, data)
+            data = protobuf.normalize(kv_pb2.DeleteRequest, data, parts_max)
         return DeleteRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -2397,7 +2397,7 @@ class DeleteRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = DeleteRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.key = reader.blob()
             elif tag == 16:
@@ -2523,7 +2523,7 @@ class RangeRequest(protobuf.Message):
         try:
             return RangeRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.RangeRequest, data)
+            data = protobuf.normalize(kv_pb2.RangeRequest, data, parts_max)
         return RangeRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -2531,7 +2531,7 @@ class RangeRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = RangeRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.prefix = reader.blob()
             elif tag == 18:
@@ -2647,7 +2647,7 @@ class IncrementRequest(protobuf.Message):
         try:
             return IncrementRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.IncrementRequest, data)
+            data = protobuf.normalize(kv_pb2.IncrementRequest, data, parts_max)
         return IncrementRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -2655,7 +2655,7 @@ class IncrementRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = IncrementRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.key = reader.blob()
             elif tag == 18:
@@ -2748,7 +2748,7 @@ class BatchOperation(protobuf.Message):
         try:
             return BatchOperation.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.BatchOperation, data)
+            data = protobuf.normalize(kv_pb2.BatchOperation, data, parts_max)
         return BatchOperation.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -2757,7 +2757,7 @@ class BatchOperation(protobuf.Message):
         decoded = BatchOperation()
         has_operation = False
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and not has_operation:
                 has_operation = True
                 decoded.put = PutRequest.read(reader, reader.enter())
@@ -2802,7 +2802,7 @@ class BatchRequest(protobuf.Message):
         try:
             return BatchRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.BatchRequest, data)
+            data = protobuf.normalize(kv_pb2.BatchRequest, data, parts_max)
         return BatchRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -2810,7 +2810,7 @@ class BatchRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = BatchRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.operations.append(BatchOperation.read(reader, reader.enter()))
             else:
@@ -2890,7 +2890,7 @@ class Served(protobuf.Message):
         try:
             return Served.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.Served, data)
+            data = protobuf.normalize(kv_pb2.Served, data, parts_max)
         return Served.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -2898,7 +2898,7 @@ class Served(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = Served()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.node = reader.text()
             elif tag == 16:
@@ -2970,7 +2970,7 @@ class PutResponse(protobuf.Message):
         try:
             return PutResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.PutResponse, data)
+            data = protobuf.normalize(kv_pb2.PutResponse, data, parts_max)
         return PutResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -2978,7 +2978,7 @@ class PutResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = PutResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.revision = reader.uint64()
             elif tag == 18:
@@ -3079,7 +3079,7 @@ class GetResponse(protobuf.Message):
         try:
             return GetResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.GetResponse, data)
+            data = protobuf.normalize(kv_pb2.GetResponse, data, parts_max)
         return GetResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -3087,7 +3087,7 @@ class GetResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = GetResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.found = reader.boolean()
             elif tag == 18:
@@ -3164,7 +3164,7 @@ class DeleteResponse(protobuf.Message):
         try:
             return DeleteResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.DeleteResponse, data)
+            data = protobuf.normalize(kv_pb2.DeleteResponse, data, parts_max)
         return DeleteResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -3172,7 +3172,7 @@ class DeleteResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = DeleteResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.found = reader.boolean()
             elif tag == 16:
@@ -3267,7 +3267,7 @@ class KeyValue(protobuf.Message):
         try:
             return KeyValue.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.KeyValue, data)
+            data = protobuf.normalize(kv_pb2.KeyValue, data, parts_max)
         return KeyValue.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -3275,7 +3275,7 @@ class KeyValue(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = KeyValue()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.key = reader.blob()
             elif tag == 18:
@@ -3387,7 +3387,7 @@ class RangeResponse(protobuf.Message):
         try:
             return RangeResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.RangeResponse, data)
+            data = protobuf.normalize(kv_pb2.RangeResponse, data, parts_max)
         return RangeResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -3395,7 +3395,7 @@ class RangeResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = RangeResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.items.append(KeyValue.read(reader, reader.enter()))
             elif tag == 18:
@@ -3461,7 +3461,7 @@ class IncrementResponse(protobuf.Message):
         try:
             return IncrementResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.IncrementResponse, data)
+            data = protobuf.normalize(kv_pb2.IncrementResponse, data, parts_max)
         return IncrementResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -3469,7 +3469,7 @@ class IncrementResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = IncrementResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.value = reader.sint64()
             elif tag == 16:
@@ -3557,7 +3557,7 @@ class BatchResult(protobuf.Message):
         try:
             return BatchResult.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.BatchResult, data)
+            data = protobuf.normalize(kv_pb2.BatchResult, data, parts_max)
         return BatchResult.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -3566,7 +3566,7 @@ class BatchResult(protobuf.Message):
         decoded = BatchResult()
         has_result = False
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and not has_result:
                 has_result = True
                 decoded.put = PutResponse.read(reader, reader.enter())
@@ -3612,7 +3612,7 @@ class BatchResponse(protobuf.Message):
         try:
             return BatchResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.BatchResponse, data)
+            data = protobuf.normalize(kv_pb2.BatchResponse, data, parts_max)
         return BatchResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -3620,7 +3620,7 @@ class BatchResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = BatchResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.results.append(BatchResult.read(reader, reader.enter()))
             else:
@@ -3678,7 +3678,7 @@ class DeletePrefixRequest(protobuf.Message):
         try:
             return DeletePrefixRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.DeletePrefixRequest, data)
+            data = protobuf.normalize(kv_pb2.DeletePrefixRequest, data, parts_max)
         return DeletePrefixRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -3686,7 +3686,7 @@ class DeletePrefixRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = DeletePrefixRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.prefix = reader.blob()
             elif tag == 18:
@@ -3736,7 +3736,7 @@ class DeletePrefixResponse(protobuf.Message):
         try:
             return DeletePrefixResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.DeletePrefixResponse, data)
+            data = protobuf.normalize(kv_pb2.DeletePrefixResponse, data, parts_max)
         return DeletePrefixResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -3744,7 +3744,7 @@ class DeletePrefixResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = DeletePrefixResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.deleted = reader.uint64()
             elif tag == 18:
@@ -3783,7 +3783,7 @@ class OriginPosition(protobuf.Message):
         try:
             return OriginPosition.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.OriginPosition, data)
+            data = protobuf.normalize(kv_pb2.OriginPosition, data, parts_max)
         return OriginPosition.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -3791,7 +3791,7 @@ class OriginPosition(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = OriginPosition()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.node = reader.text()
             elif tag == 16:
@@ -3876,7 +3876,7 @@ class SessionPosition(protobuf.Message):
         try:
             return SessionPosition.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.SessionPosition, data)
+            data = protobuf.normalize(kv_pb2.SessionPosition, data, parts_max)
         return SessionPosition.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -3884,7 +3884,7 @@ class SessionPosition(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = SessionPosition()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.shard = reader.uint32()
             elif tag == 16:
@@ -3932,7 +3932,7 @@ class SessionToken(protobuf.Message):
         try:
             return SessionToken.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.SessionToken, data)
+            data = protobuf.normalize(kv_pb2.SessionToken, data, parts_max)
         return SessionToken.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -3940,7 +3940,7 @@ class SessionToken(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = SessionToken()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.positions.append(SessionPosition.read(reader, reader.enter()))
             else:
@@ -4016,7 +4016,7 @@ class Compare(protobuf.Message):
         try:
             return Compare.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.Compare, data)
+            data = protobuf.normalize(kv_pb2.Compare, data, parts_max)
         return Compare.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -4025,7 +4025,7 @@ class Compare(protobuf.Message):
         decoded = Compare()
         has_operand = False
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.key = reader.blob()
             elif tag == 18:
@@ -4105,7 +4105,7 @@ class TxnRequest(protobuf.Message):
         try:
             return TxnRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.TxnRequest, data)
+            data = protobuf.normalize(kv_pb2.TxnRequest, data, parts_max)
         return TxnRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -4113,7 +4113,7 @@ class TxnRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = TxnRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.compare.append(Compare.read(reader, reader.enter()))
             elif tag == 18:
@@ -4177,7 +4177,7 @@ class TxnResponse(protobuf.Message):
         try:
             return TxnResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.TxnResponse, data)
+            data = protobuf.normalize(kv_pb2.TxnResponse, data, parts_max)
         return TxnResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -4185,7 +4185,7 @@ class TxnResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = TxnResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.succeeded = reader.boolean()
             elif tag == 18:
@@ -4250,7 +4250,7 @@ class RelayCall(protobuf.Message):
         try:
             return RelayCall.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(relay_pb2.RelayCall, data)
+            data = protobuf.normalize(relay_pb2.RelayCall, data, parts_max)
         return RelayCall.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -4258,7 +4258,7 @@ class RelayCall(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = RelayCall()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.id = reader.uint64()
             elif tag == 18:
@@ -4320,7 +4320,7 @@ class RelayRequest(protobuf.Message):
         try:
             return RelayRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(relay_pb2.RelayRequest, data)
+            data = protobuf.normalize(relay_pb2.RelayRequest, data, parts_max)
         return RelayRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -4328,7 +4328,7 @@ class RelayRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = RelayRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.message is None:
                 decoded.message = Message.read(reader, reader.enter())
             elif tag == 18:
@@ -4383,7 +4383,7 @@ class RelayResult(protobuf.Message):
         try:
             return RelayResult.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(relay_pb2.RelayResult, data)
+            data = protobuf.normalize(relay_pb2.RelayResult, data, parts_max)
         return RelayResult.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -4392,7 +4392,7 @@ class RelayResult(protobuf.Message):
         decoded = RelayResult()
         has_outcome = False
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.id = reader.uint64()
             elif tag == 18 and not has_outcome:
@@ -4441,7 +4441,7 @@ class RelayResponse(protobuf.Message):
         try:
             return RelayResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(relay_pb2.RelayResponse, data)
+            data = protobuf.normalize(relay_pb2.RelayResponse, data, parts_max)
         return RelayResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -4449,7 +4449,7 @@ class RelayResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = RelayResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.message is None:
                 decoded.message = Message.read(reader, reader.enter())
             elif tag == 18:
@@ -4488,7 +4488,7 @@ class LogEntry(protobuf.Message):
         try:
             return LogEntry.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.LogEntry, data)
+            data = protobuf.normalize(replication_pb2.LogEntry, data, parts_max)
         return LogEntry.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -4496,7 +4496,7 @@ class LogEntry(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = LogEntry()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.term = reader.uint64()
             elif tag == 16:
@@ -4554,7 +4554,7 @@ class ShardAppend(protobuf.Message):
         try:
             return ShardAppend.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.ShardAppend, data)
+            data = protobuf.normalize(replication_pb2.ShardAppend, data, parts_max)
         return ShardAppend.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -4562,7 +4562,7 @@ class ShardAppend(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = ShardAppend()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.shard = reader.uint32()
             elif tag == 16:
@@ -4606,7 +4606,7 @@ class AppendRequest(protobuf.Message):
         try:
             return AppendRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.AppendRequest, data)
+            data = protobuf.normalize(replication_pb2.AppendRequest, data, parts_max)
         return AppendRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -4614,7 +4614,7 @@ class AppendRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = AppendRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.message is None:
                 decoded.message = Message.read(reader, reader.enter())
             elif tag == 18:
@@ -4706,7 +4706,7 @@ class ShardAppendResult(protobuf.Message):
         try:
             return ShardAppendResult.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.ShardAppendResult, data)
+            data = protobuf.normalize(replication_pb2.ShardAppendResult, data, parts_max)
         return ShardAppendResult.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -4714,7 +4714,7 @@ class ShardAppendResult(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = ShardAppendResult()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.shard = reader.uint32()
             elif tag == 16:
@@ -4785,7 +4785,7 @@ class AppendTiming(protobuf.Message):
         try:
             return AppendTiming.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.AppendTiming, data)
+            data = protobuf.normalize(replication_pb2.AppendTiming, data, parts_max)
         return AppendTiming.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -4793,7 +4793,7 @@ class AppendTiming(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = AppendTiming()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.total_us = reader.uint32()
             elif tag == 16:
@@ -4845,7 +4845,7 @@ class AppendResponse(protobuf.Message):
         try:
             return AppendResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.AppendResponse, data)
+            data = protobuf.normalize(replication_pb2.AppendResponse, data, parts_max)
         return AppendResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -4853,7 +4853,7 @@ class AppendResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = AppendResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.message is None:
                 decoded.message = Message.read(reader, reader.enter())
             elif tag == 18:
@@ -4881,7 +4881,7 @@ class TermStartCommand(protobuf.Message):
         try:
             return TermStartCommand.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.TermStartCommand, data)
+            data = protobuf.normalize(replication_pb2.TermStartCommand, data, parts_max)
         return TermStartCommand.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -4940,7 +4940,7 @@ class PutCommand(protobuf.Message):
         try:
             return PutCommand.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.PutCommand, data)
+            data = protobuf.normalize(replication_pb2.PutCommand, data, parts_max)
         return PutCommand.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -4948,7 +4948,7 @@ class PutCommand(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = PutCommand()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.key = reader.blob()
             elif tag == 18:
@@ -4992,7 +4992,7 @@ class DeleteCommand(protobuf.Message):
         try:
             return DeleteCommand.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.DeleteCommand, data)
+            data = protobuf.normalize(replication_pb2.DeleteCommand, data, parts_max)
         return DeleteCommand.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -5000,7 +5000,7 @@ class DeleteCommand(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = DeleteCommand()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.key = reader.blob()
             elif tag == 16:
@@ -5092,7 +5092,7 @@ class EventualWrite(protobuf.Message):
         try:
             return EventualWrite.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.EventualWrite, data)
+            data = protobuf.normalize(replication_pb2.EventualWrite, data, parts_max)
         return EventualWrite.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -5100,7 +5100,7 @@ class EventualWrite(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = EventualWrite()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.node = reader.text()
             elif tag == 16:
@@ -5152,7 +5152,7 @@ class SequenceCommand(protobuf.Message):
         try:
             return SequenceCommand.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.SequenceCommand, data)
+            data = protobuf.normalize(replication_pb2.SequenceCommand, data, parts_max)
         return SequenceCommand.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -5160,7 +5160,7 @@ class SequenceCommand(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = SequenceCommand()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.writes.append(EventualWrite.read(reader, reader.enter()))
             else:
@@ -5192,7 +5192,7 @@ class CollectCommand(protobuf.Message):
         try:
             return CollectCommand.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.CollectCommand, data)
+            data = protobuf.normalize(replication_pb2.CollectCommand, data, parts_max)
         return CollectCommand.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -5200,7 +5200,7 @@ class CollectCommand(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = CollectCommand()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.horizon = reader.uint64()
             elif tag == 16:
@@ -5254,7 +5254,7 @@ class TransactionPart(protobuf.Message):
         try:
             return TransactionPart.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(two_phase_commit_pb2.TransactionPart, data)
+            data = protobuf.normalize(two_phase_commit_pb2.TransactionPart, data, parts_max)
         return TransactionPart.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -5262,7 +5262,7 @@ class TransactionPart(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = TransactionPart()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.compare.append(Compare.read(reader, reader.enter()))
             elif tag == 18:
@@ -5300,7 +5300,7 @@ class TransactCommand(protobuf.Message):
         try:
             return TransactCommand.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.TransactCommand, data)
+            data = protobuf.normalize(replication_pb2.TransactCommand, data, parts_max)
         return TransactCommand.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -5308,7 +5308,7 @@ class TransactCommand(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = TransactCommand()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.part is None:
                 decoded.part = TransactionPart.read(reader, reader.enter())
             else:
@@ -5340,7 +5340,7 @@ class TransactionId(protobuf.Message):
         try:
             return TransactionId.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(two_phase_commit_pb2.TransactionId, data)
+            data = protobuf.normalize(two_phase_commit_pb2.TransactionId, data, parts_max)
         return TransactionId.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -5348,7 +5348,7 @@ class TransactionId(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = TransactionId()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 9:
                 decoded.start = reader.fixed64()
             elif tag == 18:
@@ -5382,7 +5382,7 @@ class ResultSource(protobuf.Message):
         try:
             return ResultSource.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(two_phase_commit_pb2.ResultSource, data)
+            data = protobuf.normalize(two_phase_commit_pb2.ResultSource, data, parts_max)
         return ResultSource.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -5390,7 +5390,7 @@ class ResultSource(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = ResultSource()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.shard = reader.uint32()
             elif tag == 16:
@@ -5428,7 +5428,7 @@ class ResponseLayout(protobuf.Message):
         try:
             return ResponseLayout.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(two_phase_commit_pb2.ResponseLayout, data)
+            data = protobuf.normalize(two_phase_commit_pb2.ResponseLayout, data, parts_max)
         return ResponseLayout.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -5436,7 +5436,7 @@ class ResponseLayout(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = ResponseLayout()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.then.append(ResultSource.read(reader, reader.enter()))
             elif tag == 18:
@@ -5494,7 +5494,7 @@ class PrepareCommand(protobuf.Message):
         try:
             return PrepareCommand.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.PrepareCommand, data)
+            data = protobuf.normalize(replication_pb2.PrepareCommand, data, parts_max)
         return PrepareCommand.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -5502,7 +5502,7 @@ class PrepareCommand(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = PrepareCommand()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.transaction is None:
                 decoded.transaction = TransactionId.read(reader, reader.enter())
             elif tag == 16:
@@ -5563,7 +5563,7 @@ class DecideCommand(protobuf.Message):
         try:
             return DecideCommand.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.DecideCommand, data)
+            data = protobuf.normalize(replication_pb2.DecideCommand, data, parts_max)
         return DecideCommand.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -5571,7 +5571,7 @@ class DecideCommand(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = DecideCommand()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.transaction is None:
                 decoded.transaction = TransactionId.read(reader, reader.enter())
             elif tag == 16:
@@ -5629,7 +5629,7 @@ class ResolveCommand(protobuf.Message):
         try:
             return ResolveCommand.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.ResolveCommand, data)
+            data = protobuf.normalize(replication_pb2.ResolveCommand, data, parts_max)
         return ResolveCommand.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -5637,7 +5637,7 @@ class ResolveCommand(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = ResolveCommand()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.transaction is None:
                 decoded.transaction = TransactionId.read(reader, reader.enter())
             elif tag == 16:
@@ -5675,7 +5675,7 @@ class ForgetCommand(protobuf.Message):
         try:
             return ForgetCommand.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.ForgetCommand, data)
+            data = protobuf.normalize(replication_pb2.ForgetCommand, data, parts_max)
         return ForgetCommand.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -5683,7 +5683,7 @@ class ForgetCommand(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = ForgetCommand()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.transactions.append(TransactionId.read(reader, reader.enter()))
             else:
@@ -5715,7 +5715,7 @@ class RetireCommand(protobuf.Message):
         try:
             return RetireCommand.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.RetireCommand, data)
+            data = protobuf.normalize(replication_pb2.RetireCommand, data, parts_max)
         return RetireCommand.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -5723,7 +5723,7 @@ class RetireCommand(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = RetireCommand()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.node = reader.text()
             elif tag == 16:
@@ -5760,7 +5760,7 @@ class GrantCommand(protobuf.Message):
         try:
             return GrantCommand.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.GrantCommand, data)
+            data = protobuf.normalize(replication_pb2.GrantCommand, data, parts_max)
         return GrantCommand.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -5768,7 +5768,7 @@ class GrantCommand(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = GrantCommand()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.ttl_ms = reader.uint64()
             elif tag == 16:
@@ -5804,7 +5804,7 @@ class RevokeCommand(protobuf.Message):
         try:
             return RevokeCommand.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.RevokeCommand, data)
+            data = protobuf.normalize(replication_pb2.RevokeCommand, data, parts_max)
         return RevokeCommand.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -5812,7 +5812,7 @@ class RevokeCommand(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = RevokeCommand()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.lease = reader.uint64()
             elif tag == 18:
@@ -5846,7 +5846,7 @@ class ExpireCommand(protobuf.Message):
         try:
             return ExpireCommand.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.ExpireCommand, data)
+            data = protobuf.normalize(replication_pb2.ExpireCommand, data, parts_max)
         return ExpireCommand.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -5854,7 +5854,7 @@ class ExpireCommand(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = ExpireCommand()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 reader.packed(decoded.renew, protobuf.UINT64_MAX)
             elif tag == 18:
@@ -5891,7 +5891,7 @@ class DeletePrefixCommand(protobuf.Message):
         try:
             return DeletePrefixCommand.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.DeletePrefixCommand, data)
+            data = protobuf.normalize(replication_pb2.DeletePrefixCommand, data, parts_max)
         return DeletePrefixCommand.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -5899,7 +5899,7 @@ class DeletePrefixCommand(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = DeletePrefixCommand()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.prefix = reader.blob()
             elif tag == 18:
@@ -5998,7 +5998,7 @@ class EtcdRangeRequest(protobuf.Message):
         try:
             return EtcdRangeRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdRangeRequest, data)
+            data = protobuf.normalize(etcd_pb2.EtcdRangeRequest, data, parts_max)
         return EtcdRangeRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -6006,7 +6006,7 @@ class EtcdRangeRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = EtcdRangeRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.key = reader.blob()
             elif tag == 18:
@@ -6083,7 +6083,7 @@ class EtcdPutRequest(protobuf.Message):
         try:
             return EtcdPutRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdPutRequest, data)
+            data = protobuf.normalize(etcd_pb2.EtcdPutRequest, data, parts_max)
         return EtcdPutRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -6091,7 +6091,7 @@ class EtcdPutRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = EtcdPutRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.key = reader.blob()
             elif tag == 18:
@@ -6136,7 +6136,7 @@ class EtcdDeleteRangeRequest(protobuf.Message):
         try:
             return EtcdDeleteRangeRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdDeleteRangeRequest, data)
+            data = protobuf.normalize(etcd_pb2.EtcdDeleteRangeRequest, data, parts_max)
         return EtcdDeleteRangeRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -6144,7 +6144,7 @@ class EtcdDeleteRangeRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = EtcdDeleteRangeRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.key = reader.blob()
             elif tag == 18:
@@ -6238,7 +6238,7 @@ class EtcdCompare(protobuf.Message):
         try:
             return EtcdCompare.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdCompare, data)
+            data = protobuf.normalize(etcd_pb2.EtcdCompare, data, parts_max)
         return EtcdCompare.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -6247,7 +6247,7 @@ class EtcdCompare(protobuf.Message):
         decoded = EtcdCompare()
         has_target_union = False
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.result = reader.int32()
             elif tag == 16:
@@ -6330,7 +6330,7 @@ class EtcdRequestOp(protobuf.Message):
         try:
             return EtcdRequestOp.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdRequestOp, data)
+            data = protobuf.normalize(etcd_pb2.EtcdRequestOp, data, parts_max)
         return EtcdRequestOp.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -6339,7 +6339,7 @@ class EtcdRequestOp(protobuf.Message):
         decoded = EtcdRequestOp()
         has_request = False
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and not has_request:
                 has_request = True
                 decoded.request_range = EtcdRangeRequest.read(reader, reader.enter())
@@ -6393,7 +6393,7 @@ class EtcdTxnRequest(protobuf.Message):
         try:
             return EtcdTxnRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdTxnRequest, data)
+            data = protobuf.normalize(etcd_pb2.EtcdTxnRequest, data, parts_max)
         return EtcdTxnRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -6402,7 +6402,7 @@ class EtcdTxnRequest(protobuf.Message):
         reader.nest(1)
         decoded = EtcdTxnRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.compare.append(EtcdCompare.read(reader, reader.enter()))
             elif tag == 18:
@@ -6439,7 +6439,7 @@ class EtcdCompactionRequest(protobuf.Message):
         try:
             return EtcdCompactionRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdCompactionRequest, data)
+            data = protobuf.normalize(etcd_pb2.EtcdCompactionRequest, data, parts_max)
         return EtcdCompactionRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -6447,7 +6447,7 @@ class EtcdCompactionRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = EtcdCompactionRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.revision = reader.int64()
             elif tag == 16:
@@ -6481,7 +6481,7 @@ class EtcdLeaseGrantRequest(protobuf.Message):
         try:
             return EtcdLeaseGrantRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdLeaseGrantRequest, data)
+            data = protobuf.normalize(etcd_pb2.EtcdLeaseGrantRequest, data, parts_max)
         return EtcdLeaseGrantRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -6489,7 +6489,7 @@ class EtcdLeaseGrantRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = EtcdLeaseGrantRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.TTL = reader.int64()
             elif tag == 16:
@@ -6523,7 +6523,7 @@ class EtcdLeaseTimeToLiveRequest(protobuf.Message):
         try:
             return EtcdLeaseTimeToLiveRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdLeaseTimeToLiveRequest, data)
+            data = protobuf.normalize(etcd_pb2.EtcdLeaseTimeToLiveRequest, data, parts_max)
         return EtcdLeaseTimeToLiveRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -6531,7 +6531,7 @@ class EtcdLeaseTimeToLiveRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = EtcdLeaseTimeToLiveRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.ID = reader.int64()
             elif tag == 16:
@@ -6557,7 +6557,7 @@ class EtcdEmptyRequest(protobuf.Message):
         try:
             return EtcdEmptyRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdEmptyRequest, data)
+            data = protobuf.normalize(etcd_pb2.EtcdEmptyRequest, data, parts_max)
         return EtcdEmptyRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -6588,7 +6588,7 @@ class EtcdHashRequest(protobuf.Message):
         try:
             return EtcdHashRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(etcd_pb2.EtcdHashRequest, data)
+            data = protobuf.normalize(etcd_pb2.EtcdHashRequest, data, parts_max)
         return EtcdHashRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -6596,7 +6596,7 @@ class EtcdHashRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = EtcdHashRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.revision = reader.int64()
             else:
@@ -6653,7 +6653,7 @@ class KeyspaceChanges(protobuf.Message):
         try:
             return KeyspaceChanges.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(keyspaces_pb2.KeyspaceChanges, data)
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceChanges, data, parts_max)
         return KeyspaceChanges.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -6661,7 +6661,7 @@ class KeyspaceChanges(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = KeyspaceChanges()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.key = reader.blob()
             elif tag == 18:
@@ -6702,7 +6702,7 @@ class KeyspaceDescribe(protobuf.Message):
         try:
             return KeyspaceDescribe.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(keyspaces_pb2.KeyspaceDescribe, data)
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceDescribe, data, parts_max)
         return KeyspaceDescribe.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -6710,7 +6710,7 @@ class KeyspaceDescribe(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = KeyspaceDescribe()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 8:
                 decoded.linearizable = reader.boolean()
             else:
@@ -6743,7 +6743,7 @@ class KeyspaceCreate(protobuf.Message):
         try:
             return KeyspaceCreate.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(keyspaces_pb2.KeyspaceCreate, data)
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceCreate, data, parts_max)
         return KeyspaceCreate.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -6751,7 +6751,7 @@ class KeyspaceCreate(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = KeyspaceCreate()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.retention is None:
                 decoded.retention = KeyspaceRetention.read(reader, reader.enter())
             elif tag == 16:
@@ -6804,7 +6804,7 @@ class KeyspaceImport(protobuf.Message):
         try:
             return KeyspaceImport.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(keyspaces_pb2.KeyspaceImport, data)
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceImport, data, parts_max)
         return KeyspaceImport.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -6812,7 +6812,7 @@ class KeyspaceImport(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = KeyspaceImport()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.keys.append(EtcdKeyValue.read(reader, reader.enter()))
             elif tag == 18:
@@ -7047,7 +7047,7 @@ class KeyspaceRequest(protobuf.Message):
         try:
             return KeyspaceRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(keyspaces_pb2.KeyspaceRequest, data)
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceRequest, data, parts_max)
         return KeyspaceRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -7056,7 +7056,7 @@ class KeyspaceRequest(protobuf.Message):
         decoded = KeyspaceRequest()
         has_operation = False
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.keyspace = reader.text()
             elif tag == 18 and decoded.request is None:
@@ -7163,7 +7163,7 @@ class KeyspaceCollectCommand(protobuf.Message):
         try:
             return KeyspaceCollectCommand.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(keyspaces_pb2.KeyspaceCollectCommand, data)
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceCollectCommand, data, parts_max)
         return KeyspaceCollectCommand.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -7171,7 +7171,7 @@ class KeyspaceCollectCommand(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = KeyspaceCollectCommand()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10:
                 decoded.keyspace = reader.text()
             elif tag == 16:
@@ -7393,7 +7393,7 @@ class Command(protobuf.Message):
         try:
             return Command.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.Command, data)
+            data = protobuf.normalize(replication_pb2.Command, data, parts_max)
         return Command.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -7402,7 +7402,7 @@ class Command(protobuf.Message):
         decoded = Command()
         has_operation = False
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 9:
                 decoded.hlc = reader.fixed64()
             elif tag == 18 and not has_operation:
@@ -7522,7 +7522,7 @@ class EndedTransaction(protobuf.Message):
         try:
             return EndedTransaction.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.EndedTransaction, data)
+            data = protobuf.normalize(replication_pb2.EndedTransaction, data, parts_max)
         return EndedTransaction.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -7530,7 +7530,7 @@ class EndedTransaction(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = EndedTransaction()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.transaction is None:
                 decoded.transaction = TransactionId.read(reader, reader.enter())
             elif tag == 16:
@@ -7578,7 +7578,7 @@ class PreparedTransaction(protobuf.Message):
         try:
             return PreparedTransaction.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.PreparedTransaction, data)
+            data = protobuf.normalize(replication_pb2.PreparedTransaction, data, parts_max)
         return PreparedTransaction.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -7586,7 +7586,7 @@ class PreparedTransaction(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = PreparedTransaction()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.command is None:
                 decoded.command = PrepareCommand.read(reader, reader.enter())
             elif tag == 16:
@@ -7626,7 +7626,7 @@ class ReadIndexRequest(protobuf.Message):
         try:
             return ReadIndexRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.ReadIndexRequest, data)
+            data = protobuf.normalize(replication_pb2.ReadIndexRequest, data, parts_max)
         return ReadIndexRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -7634,7 +7634,7 @@ class ReadIndexRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = ReadIndexRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.message is None:
                 decoded.message = Message.read(reader, reader.enter())
             elif tag == 16:
@@ -7674,7 +7674,7 @@ class ReadIndexResponse(protobuf.Message):
         try:
             return ReadIndexResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(replication_pb2.ReadIndexResponse, data)
+            data = protobuf.normalize(replication_pb2.ReadIndexResponse, data, parts_max)
         return ReadIndexResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -7682,7 +7682,7 @@ class ReadIndexResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = ReadIndexResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.message is None:
                 decoded.message = Message.read(reader, reader.enter())
             elif tag == 16:
@@ -7725,7 +7725,7 @@ class CollectRequest(protobuf.Message):
         try:
             return CollectRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(two_phase_commit_pb2.CollectRequest, data)
+            data = protobuf.normalize(two_phase_commit_pb2.CollectRequest, data, parts_max)
         return CollectRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -7733,7 +7733,7 @@ class CollectRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = CollectRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.message is None:
                 decoded.message = Message.read(reader, reader.enter())
             elif tag == 16:
@@ -7794,7 +7794,7 @@ class CollectResponse(protobuf.Message):
         try:
             return CollectResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(two_phase_commit_pb2.CollectResponse, data)
+            data = protobuf.normalize(two_phase_commit_pb2.CollectResponse, data, parts_max)
         return CollectResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -7802,7 +7802,7 @@ class CollectResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = CollectResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.message is None:
                 decoded.message = Message.read(reader, reader.enter())
             elif tag == 16:
@@ -7872,7 +7872,7 @@ class DecideRequest(protobuf.Message):
         try:
             return DecideRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(two_phase_commit_pb2.DecideRequest, data)
+            data = protobuf.normalize(two_phase_commit_pb2.DecideRequest, data, parts_max)
         return DecideRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -7880,7 +7880,7 @@ class DecideRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = DecideRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.message is None:
                 decoded.message = Message.read(reader, reader.enter())
             elif tag == 18 and decoded.transaction is None:
@@ -7946,7 +7946,7 @@ class DecideResponse(protobuf.Message):
         try:
             return DecideResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(two_phase_commit_pb2.DecideResponse, data)
+            data = protobuf.normalize(two_phase_commit_pb2.DecideResponse, data, parts_max)
         return DecideResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -7954,7 +7954,7 @@ class DecideResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = DecideResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.message is None:
                 decoded.message = Message.read(reader, reader.enter())
             elif tag == 16:
@@ -8043,7 +8043,7 @@ class PrepareRequest(protobuf.Message):
         try:
             return PrepareRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(two_phase_commit_pb2.PrepareRequest, data)
+            data = protobuf.normalize(two_phase_commit_pb2.PrepareRequest, data, parts_max)
         return PrepareRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -8051,7 +8051,7 @@ class PrepareRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = PrepareRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.message is None:
                 decoded.message = Message.read(reader, reader.enter())
             elif tag == 18 and decoded.transaction is None:
@@ -8151,7 +8151,7 @@ class PrepareResponse(protobuf.Message):
         try:
             return PrepareResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(two_phase_commit_pb2.PrepareResponse, data)
+            data = protobuf.normalize(two_phase_commit_pb2.PrepareResponse, data, parts_max)
         return PrepareResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -8159,7 +8159,7 @@ class PrepareResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = PrepareResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.message is None:
                 decoded.message = Message.read(reader, reader.enter())
             elif tag == 16:
@@ -8232,7 +8232,7 @@ class ResolveRequest(protobuf.Message):
         try:
             return ResolveRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(two_phase_commit_pb2.ResolveRequest, data)
+            data = protobuf.normalize(two_phase_commit_pb2.ResolveRequest, data, parts_max)
         return ResolveRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -8240,7 +8240,7 @@ class ResolveRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = ResolveRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.message is None:
                 decoded.message = Message.read(reader, reader.enter())
             elif tag == 18 and decoded.transaction is None:
@@ -8280,7 +8280,7 @@ class ResolveResponse(protobuf.Message):
         try:
             return ResolveResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(two_phase_commit_pb2.ResolveResponse, data)
+            data = protobuf.normalize(two_phase_commit_pb2.ResolveResponse, data, parts_max)
         return ResolveResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -8288,7 +8288,7 @@ class ResolveResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = ResolveResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.message is None:
                 decoded.message = Message.read(reader, reader.enter())
             else:
@@ -8335,7 +8335,7 @@ class TransactionStatusRequest(protobuf.Message):
         try:
             return TransactionStatusRequest.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(two_phase_commit_pb2.TransactionStatusRequest, data)
+            data = protobuf.normalize(two_phase_commit_pb2.TransactionStatusRequest, data, parts_max)
         return TransactionStatusRequest.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -8343,7 +8343,7 @@ class TransactionStatusRequest(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = TransactionStatusRequest()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.message is None:
                 decoded.message = Message.read(reader, reader.enter())
             elif tag == 18 and decoded.transaction is None:
@@ -8408,7 +8408,7 @@ class TransactionStatusResponse(protobuf.Message):
         try:
             return TransactionStatusResponse.read(Reader(data, parts_max), len(data))
         except UnusualEncoding:
-            data = protobuf.normalize(two_phase_commit_pb2.TransactionStatusResponse, data)
+            data = protobuf.normalize(two_phase_commit_pb2.TransactionStatusResponse, data, parts_max)
         return TransactionStatusResponse.read(Reader(data, parts_max), len(data))
 
     @staticmethod
@@ -8416,7 +8416,7 @@ class TransactionStatusResponse(protobuf.Message):
         """Read the message that extends to the offset `end`."""
         decoded = TransactionStatusResponse()
         while reader.at < end:
-            tag = reader.uint64()
+            tag = reader.tag()
             if tag == 10 and decoded.message is None:
                 decoded.message = Message.read(reader, reader.enter())
             elif tag == 16:

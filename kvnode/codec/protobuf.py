@@ -7,6 +7,9 @@ https://protobuf.dev/programming-guides/encoding/.
 Invariant: a generated decoder returns the same values as the library, and fails if the library does. `Reader`
 accepts only the encodings that libraries normally produce. For any other input, the decoder lets the library
 parse it and encode it again. The only exception is `NESTING_MAX`, which is lower than the library's limit.
+
+Invariant 15: the library never parses a client's message before its parts have been counted. A few bytes can
+describe an object that takes fifty times as much memory.
 """
 
 from __future__ import annotations
@@ -16,6 +19,8 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError
 from librt.strings import BytesWriter, read_i64_le, write_i64_le
 
+from kvnode.codec.errors import TooManyParts
+
 FIXED: Final = 1
 SIZED: Final = 2
 UINT32_MAX: Final = (1 << 32) - 1
@@ -23,6 +28,13 @@ UINT64_MAX: Final = (1 << 64) - 1
 UNLIMITED: Final = 1 << 60
 NESTING_MAX: Final = 32
 """The most times that a message may be nested in a message of its own type, counting the outermost."""
+FIELDS_PER_PART: Final = 8
+_FIELDS_MIN: Final = 1_024
+"""A message may repeat a field that is not a list, or have unknown ones. These two constants bound that."""
+_LIBRARY_NESTING_MAX: Final = 100
+_GROUP_START: Final = 3
+_GROUP_END: Final = 4
+_FIXED32: Final = 5
 _INT32_MAX: Final = (1 << 31) - 1
 _SMALL: Final = 1 << 61
 """Smaller integers fit into a signed machine word."""
@@ -30,10 +42,6 @@ _SMALL: Final = 1 << 61
 
 class UnusualEncoding(Exception):
     """The input is malformed, or uses a part of the format that only the library handles."""
-
-
-class TooManyParts(Exception):
-    """The input has more nested messages and list items than the caller allows."""
 
 
 class Message:
@@ -52,9 +60,25 @@ class Message:
         return f"{type(self).__name__}.decode({self.encode()!r})"
 
 
-def normalize(library_class: Any, data: bytes) -> bytes:
-    """Return the usual encoding of a message, without unknown fields. Raise `DecodeError` if that fails."""
-    message = library_class.FromString(data)
+def parse(library_class: Any, data: bytes, parts_max: int) -> Any:
+    """Return a library message. Raise `DecodeError`, which includes `TooManyParts` (see `Reader`)."""
+    check_parts(library_class.DESCRIPTOR, data, parts_max)
+    return library_class.FromString(data)
+
+
+def check_parts(descriptor: Any, data: bytes, parts_max: int) -> None:
+    """Count the parts of a message in any encoding, without building it.
+
+    Raises:
+        DecodeError: The message has too many parts, or it is too malformed for them to be counted.
+    """
+    if len(data) > parts_max:  # Every part takes at least a byte.
+        Reader(data, parts_max).skim(descriptor, len(data), 0)
+
+
+def normalize(library_class: Any, data: bytes, parts_max: int) -> bytes:
+    """Return the usual encoding of a message, without unknown fields. Raise the errors of `parse`."""
+    message = parse(library_class, data, parts_max)
     message.DiscardUnknownFields()
     usual: bytes = message.SerializeToString()
     return usual
@@ -152,24 +176,53 @@ def write_packed_fixed64(out: BytesWriter, field: int, values: list[int]) -> Non
 # ---- reading -----------------------------------------------------------------------------------------------
 
 
+class _Layout:
+    """The fields of a message type that count as parts, by their numbers."""
+
+    def __init__(self, descriptor: Any) -> None:
+        self.messages: dict[int, Any] = {}
+        """The descriptors of the nested messages."""
+        self.lists: dict[int, int] = {}
+        """The wire types of the items of the other lists."""
+        for field in descriptor.fields:
+            if field.message_type is not None:
+                self.messages[field.number] = field.message_type
+            elif not field.is_repeated:
+                continue
+            elif field.type in (field.TYPE_BYTES, field.TYPE_STRING):
+                self.lists[field.number] = SIZED
+            else:
+                self.lists[field.number] = FIXED if field.type == field.TYPE_FIXED64 else 0
+
+
+_LAYOUTS: Final[dict[Any, _Layout]] = {}
+
+
 class Reader:
     """Reads the values of an encoded message. Its methods raise `UnusualEncoding` for unexpected input.
 
     A generated `decode` raises the library's `DecodeError` for malformed input. It raises `TooManyParts`
-    after `parts_max` nested messages and list items, which bounds the memory that untrusted input can claim.
+    after `parts_max` nested messages and list items, or after about `FIELDS_PER_PART` times as many fields.
+    That bounds the memory and the time that untrusted input can claim.
     """
 
-    __slots__ = ("_data", "_depth", "_parts_left", "at")
+    __slots__ = ("_data", "_depth", "_fields_left", "_parts_left", "at")
 
     def __init__(self, data: bytes, parts_max: int) -> None:
         self._data = data
         self._parts_left = parts_max
+        self._fields_left = _FIELDS_MIN + FIELDS_PER_PART * min(parts_max, len(data))
         self._depth = 0
         self.at = 0
         """The offset of the next byte."""
 
+    def tag(self) -> int:
+        """Read the tag of the next field."""
+        self._count_field()
+        return self.uint64()
+
     def uint64(self) -> int:
-        """Read a tag or a uint64 value in its shortest form."""
+        """Read a uint64 value in its shortest form."""
         data = self._data
         at = self.at
         value = 0
@@ -284,3 +337,69 @@ class Reader:
         self._parts_left -= 1
         if self._parts_left < 0:
             raise TooManyParts
+
+    def _count_field(self) -> None:
+        self._fields_left -= 1
+        if self._fields_left < 0:
+            raise TooManyParts
+
+    def skim(self, descriptor: Any, end: int, depth: int) -> None:
+        """Count the parts of the message that extends to `end`, in any encoding that the library accepts."""
+        if depth > _LIBRARY_NESTING_MAX:
+            raise DecodeError(f"messages are nested more than {_LIBRARY_NESTING_MAX} deep")
+        layout = _LAYOUTS.get(descriptor)
+        if layout is None:
+            layout = _Layout(descriptor)
+            _LAYOUTS[descriptor] = layout
+        groups = 0
+        while self.at < end:
+            self._count_field()
+            tag = self._any_varint(end)
+            wire_type = tag & 7
+            number = 0 if groups else tag >> 3  # No known field is a group, so its content is unknown too.
+            item_type = layout.lists.get(number, -1)
+            if wire_type == item_type:
+                self.count_part()
+            if wire_type == SIZED:
+                size = self._any_varint(end)
+                field_end = self.at + size
+                if field_end > end:
+                    raise DecodeError("a field is longer than its message")
+                if number in layout.messages:
+                    self.count_part()
+                    self.skim(layout.messages[number], field_end, depth + 1)
+                elif item_type in (0, FIXED):
+                    while self.at < field_end:
+                        self.count_part()
+                        self._skip_number(item_type, field_end)
+                self.at = field_end
+            elif wire_type == _GROUP_START:
+                groups += 1
+            elif wire_type == _GROUP_END and groups:
+                groups -= 1
+            else:
+                self._skip_number(wire_type, end)
+
+    def _skip_number(self, wire_type: int, end: int) -> None:
+        if wire_type == 0:
+            self._any_varint(end)
+        elif wire_type in (FIXED, _FIXED32):
+            self.at += 8 if wire_type == FIXED else 4
+        else:
+            raise DecodeError(f"a field has the unexpected wire type {wire_type}")
+
+    def _any_varint(self, end: int) -> int:
+        """Read a varint of up to ten bytes. Its value is exact if it can be a tag or a length."""
+        value = 0
+        shift = 0
+        while self.at < end and shift < 70:
+            byte: int = self._data[self.at]
+            self.at += 1
+            if shift < 42:
+                value |= (byte & 127) << shift
+            elif byte & 127:
+                value |= 1 << 42
+            if byte < 128:
+                return value
+            shift += 7
+        raise DecodeError("a number is truncated or too long")

@@ -15,7 +15,9 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from kvapi.v1 import etcd_pb2 as pb
+from kvnode import limits
 from kvnode.api.methods import KEEP_ALIVE
+from kvnode.codec import protobuf
 from kvnode.codec.messages import EtcdRangeRequest, EtcdRangeResponse, KeyspaceRequest
 from kvnode.errors import InvalidRequest, KeyspaceError, KvnodeError
 from kvnode.etcd import cluster, locks
@@ -60,7 +62,7 @@ async def _direct(field: int, session: Session, message: bytes) -> bytes:
 
 def _parse(request_class: Any, message: bytes) -> Any:
     try:
-        return request_class.FromString(message)
+        return protobuf.parse(request_class, message, limits.REQUEST_PARTS_MAX)
     except DecodeError as error:
         raise InvalidRequest("request", f"cannot be parsed: {error}") from None
 

@@ -21,6 +21,7 @@ from kvapi.v1 import etcd_pb2
 from kvcommon.keyspaces import prefix_of
 from kvnode import limits
 from kvnode.api.auth.interceptor import TaskCall
+from kvnode.codec import protobuf
 from kvnode.codec.messages import (
     EtcdEvent,
     EtcdResponseHeader,
@@ -157,7 +158,9 @@ class WatchStream:
                 limits.admit(
                     len(self._replies), UNREAD_REPLIES_MAX, "replies are unread", node=self._backend.me
                 )
-                await self._handle(etcd_pb2.EtcdWatchRequest.FromString(message))
+                await self._handle(
+                    protobuf.parse(etcd_pb2.EtcdWatchRequest, message, limits.REQUEST_PARTS_MAX)
+                )
                 self._maybe_schedule()
                 await asyncio.sleep(0)
         except KvnodeError as error:

@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 
 from kvnode import limits
 from kvnode.codec.messages import OriginPosition, SessionPosition, SessionToken
-from kvnode.codec.protobuf import UNLIMITED, TooManyParts
+from kvnode.codec.protobuf import UNLIMITED
 from kvnode.errors import InvalidRequest, SessionLost
 from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.replica import Replica
@@ -81,7 +81,7 @@ def decode(token: bytes) -> SessionToken:
 def _parse(token: bytes, parts_max: int) -> SessionToken:
     try:
         return SessionToken.decode(token, parts_max)
-    except (DecodeError, TooManyParts) as error:
+    except DecodeError as error:
         raise InvalidRequest("session", "not a valid session token; start a new session") from error
 
 

@@ -172,6 +172,14 @@ async def test_malformed_protobuf_is_rejected(node: harness.NodeStubs, method: s
     assert "cannot be parsed" in harness.error_info(error)[0].message
 
 
+@pytest.mark.parametrize("method", ["KV/Batch", "KV/Renew", "KV/Watch", "Cluster/Status", "Access/WhoAmI"])
+async def test_request_with_too_many_fields_is_rejected(node: harness.NodeStubs, method: str) -> None:
+    stream = node.channel.stream_stream(f"/kvapi.v1.{method}")(timeout=30)
+    await stream.write(b"\xc8\x3e\x07" * 200_000)
+    await stream.done_writing()
+    assert "too many" in harness.error_info(await _rpc_error(stream.read()))[0].message
+
+
 async def test_malformed_protobuf_closes_only_its_stream(node: harness.NodeStubs) -> None:
     """Other calls on the same connection still succeed."""
     for method in ("FailureDetection/Heartbeat", "Replication/Append", "Relay/Relay"):

@@ -122,12 +122,15 @@ class _AuthorizedMethod:
         self._inner = inner
         self._shape = shape_of(inner)
         self._serve: Behavior = getattr(inner, self._shape)
+        # The parts of a peer's message are not limited, and grpcio parses a single request before it calls
+        # the handler. Parse it only after the caller has proved to be a node (invariant 15).
+        self._parses_late = authorizer.policy.permission == "peer" and not inner.request_streaming
 
     def handler(self) -> Any:
         inner = self._inner
         behavior = self._serve_stream_response if inner.response_streaming else self._serve_unary_response
         return getattr(grpc, f"{self._shape}_rpc_method_handler")(
-            behavior, inner.request_deserializer, inner.response_serializer
+            behavior, None if self._parses_late else inner.request_deserializer, inner.response_serializer
         )
 
     async def _serve_unary_response(self, request: Any, context: Any) -> Any:
@@ -137,6 +140,8 @@ class _AuthorizedMethod:
         )
         try:
             CALLER.set(caller := admit())
+            if self._parses_late:
+                request = self._inner.request_deserializer(request)
             if self._inner.request_streaming:
                 return await self._serve(self._authorize_each(request, admit, peer), context)
             if self._authorizer.runs_to_completion:

@@ -15,6 +15,8 @@ import grpc
 from google.protobuf import descriptor_pool
 from google.protobuf.message import DecodeError
 
+from kvnode import limits
+from kvnode.codec import protobuf
 from kvnode.errors import InvalidRequest
 from kvnode.grpc_status import abort
 
@@ -31,11 +33,13 @@ class DecodingServer:
     """Wraps a server, and gives every registered handler a deserializer that never raises.
 
     Pass it to `add_…Servicer_to_server` instead of the server. If a request in a stream cannot be parsed, the
-    service's request iterator raises `InvalidRequest`.
+    service's request iterator raises `InvalidRequest`. A request with more than `parts_max` nested messages
+    and list items counts as malformed.
     """
 
-    def __init__(self, server: Any) -> None:
+    def __init__(self, server: Any, parts_max: int = limits.REQUEST_PARTS_MAX) -> None:
         self._server = server
+        self._parts_max = parts_max
         self._registered: set[tuple[str, str]] = set()
 
     def add_generic_rpc_handlers(self, handlers: Iterable[Any]) -> None:
@@ -59,7 +63,8 @@ class DecodingServer:
         names = [name for name in handlers if (service, name) not in self._registered]
         if names:
             self._registered.update((service, name) for name in names)
-            safe = {name: _safe(handlers[name]) for name in names}
+            methods = descriptor_pool.Default().FindServiceByName(service).methods_by_name
+            safe = {name: _safe(handlers[name], methods[name].input_type, self._parts_max) for name in names}
             self._server.add_registered_method_handlers(service, safe)
 
 
@@ -69,19 +74,20 @@ def shape_of(handler: Any) -> str:
     return "_".join("stream" if is_streaming else "unary" for is_streaming in sides)
 
 
-def _safe(handler: Any) -> Any:
+def _safe(handler: Any, request_type: Any, parts_max: int) -> Any:
     shape = shape_of(handler)
     serialize = handler.response_serializer
     return getattr(grpc, f"{shape}_rpc_method_handler")(
         _WRAPPERS[shape](getattr(handler, shape)),
-        _deserializer(handler.request_deserializer),
+        _deserializer(handler.request_deserializer, request_type, parts_max),
         _serializer(serialize) if shape == "stream_stream" else serialize,
     )
 
 
-def _deserializer(inner: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
+def _deserializer(inner: Callable[[bytes], Any], request_type: Any, parts_max: int) -> Callable[[bytes], Any]:
     def deserialize(data: bytes) -> Any:
         try:
+            protobuf.check_parts(request_type, data, parts_max)
             return inner(data)
         except DecodeError as error:
             return MalformedRequest(str(error))

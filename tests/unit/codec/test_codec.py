@@ -6,7 +6,9 @@ If they disagreed, a node could read another request than the client has sent, o
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from itertools import islice
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -18,7 +20,9 @@ from hypothesis import strategies as st
 
 from kvapi.v1 import kv_pb2
 from kvnode.codec import messages as generated
-from kvnode.codec.protobuf import Message, TooManyParts
+from kvnode.codec import protobuf
+from kvnode.codec.errors import TooManyParts
+from kvnode.codec.protobuf import Message
 from tests.support.hypothesis_profile import fuzz
 from tests.support.protobuf_strategies import messages
 
@@ -79,6 +83,7 @@ def check_decoding(name: str, data: bytes) -> bool:
         with pytest.raises(DecodeError):
             ours.decode(data)
         return False
+    protobuf.Reader(data, protobuf.UNLIMITED).skim(expected.DESCRIPTOR, len(data), 0)
     assert fields_of(ours.decode(data), expected.DESCRIPTOR) == fields_of(expected, expected.DESCRIPTOR), data
     return True
 
@@ -119,13 +124,13 @@ def mutations(data: bytes) -> Iterator[bytes]:
             yield before + bytes([byte | 128, *[128] * more, last]) + after
 
 
-def parts_of(message: Any) -> int:
-    """Return the number of generated messages and list items in a library message."""
+def parts_of(message: Any, only_generated: bool) -> int:
+    """Return the number of nested messages and list items in a library message."""
     count = 0
     for field, value in message.ListFields():
         items = value if field.is_repeated else [value]
-        if field.message_type is not None and field.message_type.name in CLASSES:
-            count += sum(1 + parts_of(item) for item in items)
+        if field.message_type is not None and (field.message_type.name in CLASSES or not only_generated):
+            count += sum(1 + parts_of(item, only_generated) for item in items)
         elif field.is_repeated:
             count += len(items)
     return count
@@ -134,12 +139,16 @@ def parts_of(message: Any) -> int:
 def check_parts_max(name: str, message: Any) -> None:
     """Assert that the limit is exact, also for an encoding that the library has to normalize first."""
     ours: Any = CLASSES[name]
-    parts = parts_of(message)
-    for data in (message.SerializeToString(), UNKNOWN_FIELD + message.SerializeToString()):
-        ours.decode(data, parts)
+    usual = message.SerializeToString()
+    for decode, parts in (
+        (partial(ours.decode, usual), parts_of(message, True)),
+        (partial(ours.decode, UNKNOWN_FIELD + usual), parts_of(message, False)),
+        (partial(protobuf.parse, type(message), usual), parts_of(message, False)),
+    ):
+        decode(parts)
         if parts:
             with pytest.raises(TooManyParts):
-                ours.decode(data, parts - 1)
+                decode(parts - 1)
 
 
 @pytest.mark.thorough
@@ -192,6 +201,52 @@ def test_codec_agrees_with_the_library_on_random_messages(name: str, data: st.Da
         check_decoding(name, data.draw(edited(encoded)))
         check_decoding(name, encoded[: data.draw(st.integers(0, len(encoded)))])
         check_decoding(name, data.draw(st.binary(max_size=12)))
+
+
+@pytest.mark.parametrize(
+    ("kind", "part"),
+    [
+        (kv_pb2.BatchRequest, b"\x0a\x00"),
+        (kv_pb2.BatchRequest, b"\x8a\x00\x80\x00"),
+        (kv_pb2.BatchRequest, b"\x7b\x0a\x01\xff\x7c\x0a\x00"),
+        (kv_pb2.BatchRequest, UNKNOWN_FIELD * 30),
+        (kv_pb2.RenewRequest, b"\x08\x01"),
+        (kv_pb2.RenewRequest, b"\x0a\x01\x01"),
+    ],
+    ids=["messages", "overlong numbers", "after a group", "unknown fields", "unpacked items", "packed items"],
+)
+def test_library_does_not_see_a_message_with_too_many_parts(kind: Any, part: bytes) -> None:
+    parsed: list[bytes] = []
+    library = SimpleNamespace(DESCRIPTOR=kind.DESCRIPTOR, FromString=parsed.append)
+    kind.FromString(part * 101)
+    with pytest.raises(TooManyParts):
+        protobuf.parse(library, part * 101, 100)
+    protobuf.parse(library, part * 50, 100)
+    assert parsed == [part * 50]
+
+
+def test_parts_are_counted_before_an_unusual_encoding_is_normalized() -> None:
+    """The library would merge these messages into one, so a count of its output would find a single part."""
+    part = kv_pb2.PutRequest(request={"sequence": 1}).SerializeToString()
+    with pytest.raises(TooManyParts):
+        generated.PutRequest.decode(part * 101, 100)
+
+
+def test_scalar_field_cannot_be_repeated_without_limit() -> None:
+    field = kv_pb2.PutRequest(key=b"k").SerializeToString()
+    assert generated.PutRequest.decode(field * 100, 100).key == b"k"
+    with pytest.raises(TooManyParts):
+        generated.PutRequest.decode(field * 2_000, 100)
+
+
+def test_no_request_of_a_client_contains_a_library_message() -> None:
+    """A generated decoder passes such a message to the library without counting its parts."""
+    pending = [library_class(name).DESCRIPTOR for name in ("BatchRequest", "TxnRequest", "KeyspaceRequest")]
+    pending += [kv_pb2.DeletePrefixRequest.DESCRIPTOR, kv_pb2.SessionToken.DESCRIPTOR]
+    for descriptor in pending:
+        assert descriptor.name in CLASSES
+        nested = {field.message_type for field in descriptor.fields if field.message_type is not None}
+        pending.extend(nested - set(pending))
 
 
 def test_message_that_occurs_twice_is_merged() -> None:
