@@ -3,7 +3,7 @@
 All nodes and the load generator share one machine, so trust the shape of a curve rather than its height.
 
 Example:
-    python -m benchmarks curves                  # all curves; loading ten million keys takes longest
+    python -m benchmarks curves                  # all curves; loading a million keys takes longest
     python -m benchmarks curves --only callers   # or values, shards, nodes, keys
 """
 
@@ -82,7 +82,7 @@ def nodes(python: Sequence[str]) -> None:
 
 
 def keys(python: Sequence[str]) -> None:
-    """Plot the load rate, memory, disk usage and restart time for up to ten million keys."""
+    """Plot the load rate, memory, disk usage and restart time for up to a million keys."""
 
     def fill(client: kvclient.Client, first: int) -> int:
         return client.put_many(
@@ -92,7 +92,7 @@ def keys(python: Sequence[str]) -> None:
     def grow(kvnode: Kvnode) -> Iterable[tuple[str, dict[str, float]]]:
         written = 0
         with kvclient.connect_sync(kvnode.playground.uri) as client, ThreadPoolExecutor(WRITERS) as writers:
-            for goal in (10_000, 100_000, 1_000_000, 10_000_000):
+            for goal in (10_000, 100_000, 1_000_000):
                 began = time.monotonic()
                 before = written
                 for count in writers.map(partial(fill, client), range(written, goal, BATCH)):

@@ -2,7 +2,8 @@
 
 The cloud volume is a control group for each node, with 3,000 operations and 125 MiB per second. It needs root
 and the blkio and memory controllers of control groups v1. Bytes written are those of the whole device, so the
-machine must be idle. The temporary directory must be on a block device.
+machine must be idle. The temporary directory must be on a block device. The second half of `cloud-disk` gives
+each node an ext4 file system of its own, on a loop device.
 
 Example:
     python -m benchmarks storage --only cloud-disk
@@ -13,6 +14,7 @@ from __future__ import annotations
 import argparse
 import hashlib
 import os
+import shutil
 import subprocess
 import tempfile
 import time
@@ -92,10 +94,10 @@ def random_calls(system: System, operation: str, keys: int, callers: int) -> Ite
         yield [*arguments, "-c", 6 // len(nodes), "-m", max(1, callers // 6)]
 
 
-def put_randomly(system: System, keys: int, value_bytes: int, options: argparse.Namespace) -> dict[str, Any]:
+def put_randomly(system: System, keys: int, value_bytes: int, callers: int, seconds: float) -> dict[str, Any]:
     """Overwrite random keys, and return grpcload's report."""
-    with random_calls(system, PUT_STRONG, keys, options.callers) as arguments:
-        return replay([*arguments, "-v", value_bytes], options.seconds, 1, is_whole=False)
+    with random_calls(system, PUT_STRONG, keys, callers) as arguments:
+        return replay([*arguments, "-v", value_bytes], seconds, 1, is_whole=False)
 
 
 def failures_in(report: dict[str, Any]) -> int:
@@ -103,16 +105,16 @@ def failures_in(report: dict[str, Any]) -> int:
     return int(report["transport_errors"] + sum(report["bad"].values()))
 
 
-def device_of(system: System) -> str:
-    """Return the major and minor number of the device with the nodes' data."""
-    device = system.directory.stat().st_dev
+def device_of(directory: Path) -> str:
+    """Return the major and minor number of the device with a directory."""
+    device = directory.stat().st_dev
     return f"{os.major(device)}:{os.minor(device)}"
 
 
 def written_bytes(system: System) -> int:
     """Return the bytes that the device has written so far."""
     os.sync()
-    return int(Path(f"/sys/dev/block/{device_of(system)}/stat").read_text().split()[6]) * 512
+    return int(Path(f"/sys/dev/block/{device_of(system.directory)}/stat").read_text().split()[6]) * 512
 
 
 @contextmanager
@@ -130,9 +132,9 @@ def control_group(controller: Path, name: str, settings: dict[str, object]) -> I
         group.rmdir()
 
 
-def cloud_volume(system: System, name: object) -> AbstractContextManager[Path]:
-    """Return a control group with the limits of a cloud volume."""
-    device = device_of(system)
+def cloud_volume(system: System, name: object, directory: Path) -> AbstractContextManager[Path]:
+    """Return a control group with the limits of a cloud volume on the device with `directory`."""
+    device = device_of(directory)
     limits: dict[str, object] = {
         f"blkio.throttle.{kind}_device": f"{device} {limit}" for kind, limit in CLOUD_VOLUME.items()
     }
@@ -144,8 +146,36 @@ def on_cloud_volumes(system: System) -> Iterator[None]:
     """Limit the I/O of each node."""
     os.sync()
     with ExitStack() as cleanup:
-        for pid in system.pids:
-            cleanup.enter_context(cloud_volume(system, pid)).write_text(str(pid))
+        for pid, directory in zip(system.pids, system.data_directories, strict=True):
+            cleanup.enter_context(cloud_volume(system, pid, directory)).write_text(str(pid))
+        yield
+
+
+@contextmanager
+def on_own_file_systems(system: System) -> Iterator[None]:
+    """Restart each node with its data on a new file system, so that the nodes share no journal."""
+    system.kill_all()
+    with ExitStack() as cleanup:
+        for directory in system.data_directories:
+            image = directory.with_suffix(".image")
+            before = directory.rename(directory.with_suffix(".before"))
+            directory.mkdir(mode=0o700)
+            command = ["mkfs.ext4", "-q", "-E", "lazy_itable_init=0,lazy_journal_init=0", str(image), "8G"]
+            subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
+            command = ["losetup", "--find", "--show", "--direct-io=on", str(image)]
+            device = subprocess.check_output(command, text=True).strip()
+            cleanup.callback(subprocess.run, ["losetup", "--detach", device])
+            subprocess.run(["mount", device, directory], check=True)
+            cleanup.callback(subprocess.run, ["umount", directory])
+            (directory / "lost+found").rmdir()
+            subprocess.run(["cp", "--archive", f"{before}/.", directory], check=True)
+            shutil.rmtree(before)
+        cleanup.callback(system.kill_all)
+        system.start_all()
+        for address in system.addresses:
+            wait_until_serving(system, address)
+        if isinstance(system, Kvnode):
+            system.wait_for_preferred_leaders()
         yield
 
 
@@ -153,37 +183,62 @@ def cloud_disk(system: System, options: argparse.Namespace) -> Figures:
     """Overwrite random keys with values of 1 KiB on throttled disks."""
     keys = options.keys // 4
     fill(system, range(keys), os.urandom(1024))
+    yield from put_on_cloud_volumes(system, keys, options)
+    with on_own_file_systems(system):
+        for label, figure in put_on_cloud_volumes(system, keys, options):
+            yield f"own file systems: {label}", figure
+
+
+def put_on_cloud_volumes(system: System, keys: int, options: argparse.Namespace) -> Figures:
+    """Throttle the disks, and measure the puts."""
     terms = system.terms()
     with on_cloud_volumes(system):
-        report = put_randomly(system, keys, 1024, options)
+        report = put_randomly(system, keys, 1024, options.callers, options.seconds)
     yield "puts per second", report["per_second"]
     yield "p99.9 in ms", report["p999_us"] / 1000
     yield "slowest put in ms", report["max_us"] / 1000
     yield "seconds in 100 ms intervals without a put", report["per_100ms"].count(0) / 10
     yield "failed puts", failures_in(report)
     yield "elections", system.terms() - terms
-    yield "private memory per node in MiB", max(process_memory_mib(pid)["private"] for pid in system.pids)
-    yield from rejoin_under_load(system, keys, options)
+    yield "private memory per node in MiB", private_memory_mib(system)
+
+
+def private_memory_mib(system: System) -> float:
+    """Return the private memory of the largest node."""
+    return max(process_memory_mib(pid)["private"] for pid in system.pids)
+
+
+def cpu_seconds(system: System) -> float:
+    """Return the CPU time that all nodes have used."""
+    fields = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in system.pids]
+    return sum(int(each[11]) + int(each[12]) for each in fields) / os.sysconf("SC_CLK_TCK")
+
+
+def wait_until_serving(system: System, address: str) -> None:
+    """Wait until a node answers a strong get. etcd answers once it has applied everything."""
+    with system.channel(address) as channel:
+        until_success(partial(channel.unary_unary(system.paths[GET_STRONG]), field(1, key(0)), timeout=5))
 
 
 def catch_up(system: System) -> float:
     """Restart the third node, and return the seconds until it has caught up."""
     began = time.monotonic()
     system.restart()
-    with system.channel(system.addresses[2]) as channel:  # etcd answers once it has applied everything.
-        until_success(partial(channel.unary_unary(system.paths[GET_STRONG]), field(1, key(0)), timeout=5))
+    wait_until_serving(system, system.addresses[2])
     return time.monotonic() - began
 
 
-def rejoin_under_load(system: System, keys: int, options: argparse.Namespace) -> Figures:
-    """Keep a node down for a while, and let it catch up while the puts continue. No disk is throttled."""
+def reboot(system: System, options: argparse.Namespace) -> Figures:
+    """Keep a node down, and let it catch up while puts of 4 KiB continue. No disk is throttled."""
+    keys = options.keys // 8
+    fill(system, range(keys), os.urandom(4096))
     system.kill(system.addresses[2])
-    time.sleep(3)
+    time.sleep(5)
     with random_calls(system, PUT_STRONG, keys, options.callers) as arguments:
-        command = [build_grpcload(), *arguments, "-v", 1024, "-s", PATIENCE_S]
+        command = [build_grpcload(), *arguments, "-v", 4096, "-s", PATIENCE_S]
         with subprocess.Popen(list(map(str, command)), stdout=subprocess.DEVNULL) as load:
             try:
-                time.sleep(DOWN_S - 3)
+                time.sleep(DOWN_S)
                 yield f"seconds to catch up after {DOWN_S:g} s, under load", catch_up(system)
             finally:
                 load.kill()
@@ -193,12 +248,17 @@ def large_store(system: System, options: argparse.Namespace) -> Figures:
     """Load a store with values of 256 bytes, overwrite random keys, and let a node catch up."""
     value = os.urandom(256)
     began = time.monotonic()
+    cpu_before = cpu_seconds(system)
     fill(system, range(options.keys), value)
     yield "keys loaded per second", options.keys / (time.monotonic() - began)
+    yield "CPU time of all nodes per key in µs", (cpu_seconds(system) - cpu_before) / options.keys * 1e6
     before = written_bytes(system)
-    report = put_randomly(system, options.keys, len(value), options)
+    report = put_randomly(system, options.keys, len(value), 4 * options.callers, options.seconds)
     yield "puts per second", report["per_second"]
     yield "bytes written per put and node", (written_bytes(system) - before) / report["total"] / 3
+    yield "private memory per node in MiB", private_memory_mib(system)
+    files = system.data_directories[0].rglob("*")
+    yield "disk space per node in MiB", sum(path.stat().st_blocks for path in files) * 512 / MIB
     system.kill(system.addresses[2])
     fill(system, range(options.keys, options.keys + MISSED_PUTS), value)
     before = written_bytes(system)
@@ -229,7 +289,7 @@ def start_cold(system: Kvnode, keys: int, options: argparse.Namespace) -> Figure
         for name in system.playground.names:  # A node inherits the control groups of this process.
             limit: dict[str, object] = {"memory.limit_in_bytes": memory_bytes}
             for group in (
-                cloud_volume(system, name),
+                cloud_volume(system, name, system.directory),
                 control_group(MEMORY, f"{system.directory.name}-{name}", limit),
             ):
                 cleanup.enter_context(group).write_text(str(os.getpid()))
@@ -261,7 +321,9 @@ def read_hot_and_cold_keys(system: Kvnode, keys: int, options: argparse.Namespac
             product((CLOUD_VOLUME["read_iops"], SLOW_READS), ("gets", "puts"))
         ):
             for group in BLKIO.glob(f"{system.directory.name}-*"):
-                (group / "blkio.throttle.read_iops_device").write_text(f"{device_of(system)} {reads}")
+                (group / "blkio.throttle.read_iops_device").write_text(
+                    f"{device_of(system.directory)} {reads}"
+                )
             with random_calls(
                 system, GET_STRONG if name == "gets" else PUT_STRONG, keys, options.callers
             ) as cold:
@@ -277,7 +339,12 @@ def read_hot_and_cold_keys(system: Kvnode, keys: int, options: argparse.Namespac
     yield "elections", system.terms() - terms
 
 
-SCENARIOS = {"cloud-disk": cloud_disk, "large-store": large_store, "small-memory": small_memory}
+SCENARIOS = {
+    "cloud-disk": cloud_disk,
+    "large-store": large_store,
+    "reboot": reboot,
+    "small-memory": small_memory,
+}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -287,7 +354,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--keys",
         type=int,
         default=2_000_000,
-        help="the keys of the large store; small-memory has half, and cloud-disk a quarter",
+        help="the keys of the large store; small-memory has half, cloud-disk a quarter, and reboot an eighth",
     )
     parser.add_argument("--no-etcd", action="store_true", help="measure only kvnode")
 
@@ -304,5 +371,5 @@ def main(options: argparse.Namespace) -> int:
         for start in systems:
             with start() as system:
                 for label, figure in SCENARIOS[name](system, options):
-                    print(f"{name:12} {system.name:7} {label:44} {figure:10,.1f}", flush=True)
+                    print(f"{name:12} {system.name:7} {label:60} {figure:10,.1f}", flush=True)
     return 0

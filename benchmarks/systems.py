@@ -115,6 +115,11 @@ class System(ABC):
     def pids(self) -> list[int]:
         """The process ids of all nodes."""
 
+    @property
+    @abstractmethod
+    def data_directories(self) -> list[Path]:
+        """The data directories of all nodes."""
+
     def channel(self, address: str) -> grpc.Channel:
         """Open a channel to a node."""
         if self.credentials is None:
@@ -266,6 +271,10 @@ class Kvnode(System):
     def pids(self) -> list[int]:
         return [node.pid for node in self.playground.nodes if node.pid is not None]
 
+    @property
+    def data_directories(self) -> list[Path]:
+        return [node.data_path for node in self.playground.nodes]
+
     def leaders(self, keys: Iterable[bytes]) -> dict[bytes, str]:
         addresses = {node.name: node.address for node in self.playground.nodes}
         for _ in range(200):
@@ -332,7 +341,7 @@ class KvnodeKeyspace(Kvnode):
 
 
 class Etcd(System):
-    """A three-node etcd cluster with default settings.
+    """A three-node etcd cluster with default settings, apart from a quota of 8 GiB.
 
     Args:
         program: The path of etcd.
@@ -352,7 +361,7 @@ class Etcd(System):
 
     def __init__(self, program: str, *, launcher: Sequence[str] = (), tls: bool = False) -> None:
         super().__init__(ports=6)
-        self._command = [*launcher, program]
+        self._command = [*launcher, program, f"--quota-backend-bytes={8 << 30}"]
         self.version = etcd_version(program)
         self._killed = -1
         try:
@@ -412,6 +421,10 @@ class Etcd(System):
     @property
     def pids(self) -> list[int]:
         return [process.pid for process in self._processes]
+
+    @property
+    def data_directories(self) -> list[Path]:
+        return [self.directory / f"n{number}" for number in range(3)]
 
     def _leader(self) -> str:
         for _ in range(200):

@@ -35,6 +35,7 @@ RESPONSE_SIZE_BYTES_MAX: Final = 96 * 1024 * 1024
 REQUEST_TIMEOUT: Final[Seconds] = 30.0
 """The time for the body of a unary request, or for one request of a stream from its first byte."""
 HEALTH_TIMEOUT: Final[Seconds] = 2.0
+ONE_OBJECT: Final = "the body must be exactly one complete JSON object"
 RENDERED_PER_TURN_BYTES: Final = 32 * 1024
 """The JSON that a response produces before other tasks run."""
 EXPLANATION_SIZE_MAX: Final = 1_024
@@ -167,9 +168,11 @@ async def _read_request(connection: HttpConnection, method: EtcdMethod, size_byt
         connection.hold("request", size_bytes)
         splitter.feed(data)
         text = text or splitter.next_object()
+        if text and (splitter.next_object() or len(splitter)):
+            raise gateway_json.malformed(ONE_OBJECT)
     connection.read_timer.stop()
-    if splitter.next_object() or len(splitter):
-        raise gateway_json.malformed("the body must be exactly one complete JSON object")
+    if len(splitter):
+        raise gateway_json.malformed(ONE_OBJECT)
     return gateway_json.parse(method.request, text or b"{}")
 
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 import binascii
 import json
 import re
-from collections.abc import Iterator
-from functools import cache
+from collections.abc import Callable, Iterator
+from functools import cache, partial
 from typing import Any, Final
 
 from google.protobuf.descriptor import FieldDescriptor
@@ -21,9 +21,12 @@ DEPTH_MAX: Final = 96
 """The nesting of objects and arrays in a request. A nested transaction takes three levels."""
 TOKENS_MAX: Final = 32_768
 """The strings, brackets and commas in a request. They determine the time and the memory of parsing it."""
+NUMBER_SIZE_MAX: Final = 32
+"""The characters of a number. Converting a longer one takes disproportionate time."""
 
 _TOKEN: Final = re.compile(rb'["{}\[\],]')
-_STRING_CONTENT: Final = re.compile(rb'[^"\\]*(?:\\.[^"\\]*)*', re.DOTALL)
+_STRING_CONTENT: Final = re.compile(rb'[^"\\]*+(?:\\.[^"\\]*+)*+', re.DOTALL)
+"""The quantifiers are possessive, so the match needs no memory for each escape."""
 _NOT_WHITESPACE: Final = re.compile(rb"[^ \t\r\n]")
 _INTEGER: Final = re.compile(r"-?[0-9]{1,20}")
 _BASE64_DIGITS: Final = re.compile(r"[A-Za-z0-9+/]*")
@@ -111,13 +114,21 @@ class Splitter:
 def parse(message_class: Any, text: bytes) -> bytes:
     """Return the serialized message for an object from a `Splitter`. Raise `KeyspaceError`."""
     try:
-        members = json.loads(text.decode())
+        members = json.loads(
+            text.decode(), parse_int=partial(_number, int), parse_float=partial(_number, float)
+        )
     except ValueError as error:
         raise malformed(f"the request is not valid JSON: {error}") from None
     message = message_class()
     _fill(message, members)
     serialized: bytes = message.SerializeToString()
     return serialized
+
+
+def _number(convert: Callable[[str], float], literal: str) -> float:
+    if len(literal) > NUMBER_SIZE_MAX:
+        raise malformed(f"a number has more than {NUMBER_SIZE_MAX} characters")
+    return convert(literal)
 
 
 @cache
