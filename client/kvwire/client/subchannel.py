@@ -326,8 +326,8 @@ class Subchannel:
                 await self._loop.create_unix_connection(lambda: secure or protocol, address.path)
             else:
                 await self._loop.create_connection(lambda: secure or protocol, address.host, address.port)
-        except OSError:
-            protocol.release()
+        except BaseException:
+            protocol.on_setup_failed()
             raise
         if secure is not None and credentials is not None:
             if self.state is TRANSIENT_FAILURE:

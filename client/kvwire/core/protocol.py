@@ -114,6 +114,17 @@ class H2Protocol(asyncio.Protocol):
         self._on_lost(self)
         self.release()
 
+    def on_setup_failed(self) -> None:
+        """Clean up after the event loop's method that connects this protocol has raised.
+
+        If that is cancelled after `connection_made`, uvloop closes the socket without `connection_lost`.
+        `is_closing` then still returns False, but every write raises.
+        """
+        if self.transport is not None:
+            self.transport = None
+            self.connection_lost(None)
+        self.release()
+
     def release(self) -> None:
         """Break the reference cycles once the socket is gone, so that no garbage collection is needed."""
         self.connection.release()

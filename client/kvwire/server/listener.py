@@ -20,6 +20,7 @@ from concurrent import futures
 
 from kvwire.core import limits
 from kvwire.core.credentials import ServerCredentials
+from kvwire.core.protocol import H2Protocol
 from kvwire.core.tls import Tls
 from kvwire.server.handshakes import Handshakes
 from kvwire.server.throttled_log import ThrottledLog
@@ -37,7 +38,7 @@ class Listener:
         self,
         loop: asyncio.AbstractEventLoop,
         sock: socket.socket,
-        factory: Callable[[], asyncio.Protocol],
+        factory: Callable[[], H2Protocol],
         credentials: ServerCredentials | None = None,
     ) -> None:
         """Start listening on `sock`, which must be bound and non-blocking.
@@ -124,7 +125,7 @@ class Listener:
         peer = None
         try:
             if context is None:
-                await self._loop.connect_accepted_socket(self._factory, connection)
+                await self._connect_plaintext(connection)
                 return
             _, tls = await self._loop.connect_accepted_socket(lambda: Tls(context), connection)
             peer = tls.get_extra_info("peername")
@@ -140,6 +141,14 @@ class Listener:
             )
         except OSError as error:
             logger.debug("a connection was closed during setup: %s", error)
+
+    async def _connect_plaintext(self, connection: socket.socket) -> None:
+        protocol = self._factory()
+        try:
+            await self._loop.connect_accepted_socket(lambda: protocol, connection)
+        except BaseException:
+            protocol.on_setup_failed()
+            raise
 
 
 def _describe_failure(error: ssl.SSLError) -> str:
