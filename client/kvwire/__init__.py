@@ -12,12 +12,14 @@ from kvwire.core.credentials import ServerCredentials, ssl_channel_credentials, 
 from kvwire.server.call import ServerCall
 from kvwire.server.responses import trailers
 from kvwire.server.server import Server, server
+from kvwire.server.servicer_context import ServicerContext
 
 __all__ = [
     "BlockingChannel",
     "Server",
     "ServerCall",
     "ServerCredentials",
+    "ServicerContext",
     "StreamStreamCall",
     "insecure_channel",
     "secure_channel",

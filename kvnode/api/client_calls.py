@@ -11,7 +11,7 @@ from kvnode.errors import KvnodeError
 from kvnode.grpc_status import finish
 from kvnode.observability.rpc import Trailers, headers_of
 from kvnode.runtime.call import Call
-from kvnode.runtime.response_memory import Claim
+from kvnode.runtime.response_memory import Claim, Sender
 from kvnode.types import Seconds
 
 
@@ -88,6 +88,12 @@ class AwaitedCall(ClientCall):
         )
         self.outcome: asyncio.Future[tuple[bytes | KvnodeError, Trailers]] = loop.create_future()
         """The serialized response or the error, and the trailing metadata. Pass the first to `checked`."""
+        self.claim: Claim | None = None
+        """The room of a large response. The handler must release it when the response has been sent."""
+
+    def release_when_sent(self, claim: Claim) -> None:
+        """Leave the claim to the handler."""
+        self.claim = claim
 
     def send_response(self, response: bytes, trailers: Trailers) -> None:
         """Wake the handler with the response."""
@@ -98,3 +104,29 @@ class AwaitedCall(ClientCall):
         """Wake the handler with the error."""
         if not self.outcome.done():
             self.outcome.set_result((error, trailers))
+
+
+class GrpcioSender:
+    """The `Sender` of a call on grpcio, which reports only the end of the call.
+
+    grpcio's asyncio server has no way to cancel a call whose output is blocked, so none counts as blocked.
+    """
+
+    def __init__(self, context: Any) -> None:
+        self._context = context
+        self.is_blocked = False
+        self.connection_progress_bytes = 0
+
+    def discard_response(self) -> None:
+        """Do nothing."""
+
+    def add_done_callback(self, callback: Callable[[Any], None]) -> None:
+        """Call `callback` when grpcio has sent the status, or the client has cancelled the call."""
+        self._context.add_done_callback(callback)
+
+
+def sender_of(context: Any) -> Sender:
+    """Return the transport's side of the call that has this `grpc.aio.ServicerContext`."""
+    if isinstance(context, kvwire.ServicerContext):
+        return context.call
+    return GrpcioSender(context)

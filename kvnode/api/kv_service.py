@@ -75,7 +75,7 @@ class KvService:
         self.admission = admission
         self._coordinators = coordinators
         self._leases = leases
-        self.responses = ResponseMemory(services.driver.loop, is_capped=True)
+        self.responses = ResponseMemory(services.driver.loop)
         self._queue: deque[_Request] = deque()
         self._started_in_iteration = 0
 

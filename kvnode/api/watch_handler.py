@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Any, NamedTuple
 
 from kvapi.v1 import kv_pb2
+from kvnode.api.client_calls import sender_of
 from kvnode.api.validation import kv
 from kvnode.errors import InvalidRequest, KvnodeError, Overloaded
 from kvnode.grpc_status import abort
@@ -33,7 +34,7 @@ async def serve_watches(
     `shards` is the cluster's shard count. `user` is empty if the caller is not a user.
     """
     try:
-        stream = watches.stream(user, call.peer())
+        stream = watches.stream(user, call.peer(), sender_of(call))
     except KvnodeError as error:
         await abort(call, error)
         return

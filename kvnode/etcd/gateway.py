@@ -98,7 +98,10 @@ class Gateway:
             for name, value in request.headers
             if name in METADATA_HEADERS or name.startswith(METADATA_PREFIX)
         ]
-        session = Session(self._backend, method.label, connection.auth_context, metadata, connection.peer)
+        session = Session(
+            self._backend, method.label, connection.auth_context, metadata, connection.peer, sender=connection
+        )
+        connection.add_done_callback(session.release)
         size_bytes_max = UNAUTHENTICATED_SIZE_BYTES_MAX
         if method.path != AUTHENTICATE:
             session.caller()

@@ -156,6 +156,8 @@ class HttpConnection(asyncio.Protocol):
         self._readable = asyncio.Event()
         self._writable = asyncio.Event()
         self._writable.set()
+        self._written_bytes = 0
+        self._done_callbacks: list[Callable[[Any], None]] = []
         self._events = 0
         self._is_head_request = False
         self._is_last_request = False
@@ -246,6 +248,28 @@ class HttpConnection(asyncio.Protocol):
             buffered = len(self._unread) + self._transport.get_write_buffer_size()
             self._server.charge(self, buffered + sum(self._held.values()))
 
+    # ---- `response_memory.Sender` --------------------------------------------------------------------------
+
+    @property
+    def is_blocked(self) -> bool:
+        """True while the socket is full."""
+        return not self._writable.is_set()
+
+    @property
+    def connection_progress_bytes(self) -> int:
+        """The bytes that the socket has accepted so far."""
+        return self._written_bytes - self._transport.get_write_buffer_size()
+
+    def discard_response(self) -> None:
+        """Close the connection, because HTTP/1.1 has no other way to end a response early."""
+        self.abort("the client does not read the response")
+
+    def add_done_callback(self, callback: Callable[[Any], None]) -> None:
+        """Call `callback(None)` when the current request ends."""
+        self._done_callbacks.append(callback)
+
+    # ---- input ---------------------------------------------------------------------------------------------
+
     def _limit_input(self) -> None:
         if len(self._unread) > UNREAD_BYTES_MAX:
             if self._http.their_state in (h11.IDLE, h11.SEND_BODY):
@@ -280,6 +304,9 @@ class HttpConnection(asyncio.Protocol):
             await self._server.serve(self, await self._read_head())
         except ProtocolViolation as violation:
             refusal = violation.status, PLAIN_TEXT, f"{violation}\n".encode()
+        finally:
+            while self._done_callbacks:
+                self._done_callbacks.pop()(None)
         if refusal is not None and self._http.our_state in (h11.IDLE, h11.SEND_RESPONSE):
             self._discard_input()
             await self.respond(*refusal)
@@ -394,6 +421,7 @@ class HttpConnection(asyncio.Protocol):
     async def _write(self, data: bytearray) -> None:
         await self._writable.wait()
         if data and not self._transport.is_closing():
+            self._written_bytes += len(data)
             self._transport.write(data)
             self._charge()
 

@@ -120,7 +120,7 @@ async def _acquire(
     backend = session.backend
     # The write outlasts a cancelled call, because only its result tells whether the call must delete the key.
     entering = backend.tasks.start(
-        _enter(replace(session, deadline=None), key, lease, value), "enter a queue"
+        _enter(replace(session, deadline=None, sender=None), key, lease, value), "enter a queue"
     )
     if entering is None:
         raise Unavailable(f"{backend.me} is stopping; use another node")

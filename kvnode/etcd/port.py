@@ -18,6 +18,7 @@ from kvcommon.addresses import as_target
 from kvnode import limits
 from kvnode.api.auth.authorizer import UNAUTHENTICATED_SIZE_BYTES_MAX
 from kvnode.api.auth.policy import UNAUTHENTICATED_METHOD
+from kvnode.api.client_calls import sender_of
 from kvnode.api.listener import EVICTION_GRACE
 from kvnode.codec.messages import KeyspaceDescribe, KeyspaceEndpoint, KeyspaceRequest
 from kvnode.errors import KvnodeError
@@ -68,7 +69,12 @@ def _session_of(backend: Backend, method: EtcdMethod, context: Any) -> Session:
     remaining = context.time_remaining()
     deadline = None if remaining is None else backend.loop.time() + remaining
     metadata = context.invocation_metadata() or ()
-    return Session(backend, method.label, context.auth_context(), metadata, context.peer(), deadline)
+    sender = sender_of(context)
+    session = Session(
+        backend, method.label, context.auth_context(), metadata, context.peer(), deadline, sender
+    )
+    sender.add_done_callback(session.release)
+    return session
 
 
 async def _serve_unary(backend: Backend, method: EtcdMethod, message: bytes, context: Any) -> Any:

@@ -1,13 +1,14 @@
 """Serves an etcd watch on a node that has no replica of the keyspace, by asking a replica for its changes.
 
-The node asks for the next events only when its client has taken the previous ones, so a slow client uses no
-memory here. Each request is authorized and routed like any other read.
+The node asks for the next events only when its client has taken the previous ones, and those count as an
+unread response until then. Each request is authorized and routed like any other read.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import replace
 
 from kvnode.codec.messages import EtcdResponseHeader, KeyspaceChanges, KeyspaceRequest
 from kvnode.errors import KeyspaceError, KvnodeError
@@ -23,7 +24,7 @@ class RemoteWatcher:
         self, session: Session, asked: KeyspaceChanges, header: EtcdResponseHeader, wake: Callable[[], None]
     ) -> None:
         """Start at `asked.start_revision`. The watcher keeps the term in the stream's `header` current."""
-        self._session = session
+        self._session = replace(session)  # A session counts only one response, and a stream has many watches.
         self._asked = asked
         self._header = header
         self._wake = wake
@@ -56,6 +57,7 @@ class RemoteWatcher:
     def close(self) -> None:
         """Stop asking for changes."""
         self._task.cancel()
+        self._session.release()
 
     async def _poll(self) -> None:
         try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
@@ -31,6 +31,7 @@ from kvnode.etcd.calls import with_bearer_token
 from kvnode.etcd.errors import NO_LEADER, etcd_status
 from kvnode.routing.operation import Callback
 from kvnode.runtime.request_context import RequestContext
+from kvnode.runtime.response_memory import Claim, Sender
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.waiters import resolve
 from kvnode.security.authenticator import Authenticator
@@ -113,9 +114,18 @@ class Session:
     address: str
     """The client's address in gRPC's format."""
     deadline: Seconds | None = None
+    sender: Sender | None = None
+    """The transport's side of the call, or None if no response is sent to the client."""
+    _claim: Claim | None = field(default=None, init=False)
 
     def __post_init__(self) -> None:
         self.metadata = with_bearer_token(self.metadata)
+
+    def release(self, _: object = None) -> None:
+        """Stop counting the latest response as unread. The creator of a session with a sender calls this."""
+        if self._claim is not None:
+            self._claim.release()
+            self._claim = None
 
     # ---- the gRPC context ----------------------------------------------------------------------------------
 
@@ -167,9 +177,20 @@ class Session:
             raise authorizer.audit_denial(error, self.address) from None
 
     async def send(self, request: bytes, method: Method = KEYSPACE) -> bytes:
-        """Serve a serialized `KeyspaceRequest` with the client's permissions. Raise its `KvnodeError`."""
-        guard = self.backend.guard(self.label, method)
-        outcome, _ = await await_guarded(guard, AwaitedCall(self, self.backend.loop), request)
+        """Serve a serialized `KeyspaceRequest` with the client's permissions. Raise its `KvnodeError`.
+
+        A large response counts as unread until the next request or `release`. A stream makes its next request
+        only after it has sent the previous response.
+        """
+        self.release()
+        call = AwaitedCall(self, self.backend.loop)
+        outcome, _ = await await_guarded(self.backend.guard(self.label, method), call, request)
+        self.release()  # Another request of this session may have finished meanwhile.
+        self._claim = call.claim
+        if self.sender is None:
+            self.release()
+        elif self._claim is not None:
+            self._claim.keep_for(self.sender)
         if isinstance(outcome, KvnodeError):
             raise outcome
         return outcome

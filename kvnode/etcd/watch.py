@@ -130,8 +130,13 @@ class WatchStream:
         self._manager = session.backend.watches
         self._shard = self._backend.shard_map.shard_of(prefix_of(self._backend.keyspace))
         self.user = call.caller.user
+        assert session.sender is not None
         self._claim = StreamClaim(
-            self._manager.responses, self.user, session.address, partial(self._manager.on_ready, self)
+            self._manager.responses,
+            self.user,
+            session.address,
+            session.sender,
+            partial(self._manager.on_ready, self),
         )
         self.error: KvnodeError | None = None
         self._is_closed = False

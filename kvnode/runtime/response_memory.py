@@ -3,9 +3,9 @@
 Invariant 15: a response gets room if it fits into `limits.RESPONSES_SIZE_BYTES_MAX`. Beyond that limit, it
 gets room only if its connection holds little else, so a client that does not read delays only itself.
 
-Many connections could still fill the memory. At twice the limit, a capped pool therefore has room only for
+Many connections could still fill the memory. At twice the limit, a pool therefore has room only for
 users who have no other response, and cancels the responses on connections that their clients do not read.
-An anonymous connection counts as a user, but only while few connections hold responses.
+An anonymous connection counts as a user, but only while few anonymous connections hold responses.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from kvnode import limits
 from kvnode.errors import Overloaded
@@ -28,30 +28,42 @@ PROGRESS_BYTES_MIN: Final = 16 * 1024
 Its responses take turns, so a single one may make no progress for longer.
 """
 ANONYMOUS_CONNECTIONS_MAX: Final = 16
-"""The connections with responses at which a full pool has no room for a further anonymous one."""
+"""The anonymous connections with responses at which a full pool has no room for a further one."""
 
 
 class Sender(Protocol):
-    """A call whose response waits in the transport."""
+    """The transport's side of a call."""
 
     @property
-    def connection_progress_bytes(self) -> int: ...
-    def discard_response(self) -> None: ...
+    def is_blocked(self) -> bool:
+        """True if output waits for the client to read."""
+
+    @property
+    def connection_progress_bytes(self) -> int:
+        """The bytes that the call's connection has sent so far."""
+
+    def discard_response(self) -> None:
+        """End the call, and free its output."""
+
+    def add_done_callback(self, callback: Callable[[Any], None]) -> None:
+        """Call `callback` when the call has ended and its output has been sent or freed."""
 
 
 class ResponseMemory:
     """The large responses of one node's unary calls, or those of its watch streams."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, is_capped: bool) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._is_capped = is_capped
         self.total = 0
         self._by_connection = Counter[str]()
         self._by_user = Counter[str]()
+        self._by_anonymous_connection = Counter[str]()
         self._waiting: dict[str, dict[Claim, tuple[int, Callable[[], None]]]] = {}
         """The wanted size and the callback of each waiting claim, by connection."""
-        self._sending: dict[Claim, tuple[Sender, int]] = {}
-        """The responses in the transport, with their connection's progress at the last check."""
+        self._sending: dict[Claim, Sender] = {}
+        """The responses in the transport."""
+        self._checked: dict[Claim, int] = {}
+        """The responses that were in the transport when the current check began, with their progress then."""
         self._is_scheduled = False
         self._is_checking = False
 
@@ -68,27 +80,28 @@ class ResponseMemory:
             return True
         if self._by_connection[claim.connection] - own > limits.RESPONSES_SIZE_BYTES_MAX // 16:
             return False
-        if not self._is_capped or others < 2 * limits.RESPONSES_SIZE_BYTES_MAX:
+        if others < 2 * limits.RESPONSES_SIZE_BYTES_MAX:
             return True
         if not self._is_checking:
             self._is_checking = True
-            self._sending = {
-                each: (sender, sender.connection_progress_bytes)
-                for each, (sender, _) in self._sending.items()
-            }
-            self._loop.call_later(STALL_INTERVAL, self._discard_stalled, list(self._sending))
+            self._checked = {each: sender.connection_progress_bytes for each, sender in self._sending.items()}
+            self._loop.call_later(STALL_INTERVAL, self._discard_stalled)
         if claim.user:
             return self._by_user[claim.user] == own
-        other_connections = len(self._by_connection) - bool(own)
+        other_connections = len(self._by_anonymous_connection) - bool(own)
         return self._by_connection[claim.connection] == own and other_connections < ANONYMOUS_CONNECTIONS_MAX
 
-    def _discard_stalled(self, claims: list[Claim]) -> None:
+    def is_excessive(self, claim: Claim) -> bool:
+        """Return True if the claim has no room, and the pool holds more than four times its limit."""
+        return self.total > 4 * limits.RESPONSES_SIZE_BYTES_MAX and not self._fits(claim, claim.size_bytes)
+
+    def _discard_stalled(self) -> None:
         self._is_checking = False
-        for claim in claims:
-            if claim in self._sending:
-                sender, before = self._sending[claim]
-                if sender.connection_progress_bytes - before < PROGRESS_BYTES_MIN:
-                    sender.discard_response()
+        while self._checked:
+            claim, before = self._checked.popitem()
+            sender = self._sending[claim]
+            if sender.is_blocked and sender.connection_progress_bytes - before < PROGRESS_BYTES_MIN:
+                sender.discard_response()
         self._schedule()
 
     def resize(self, claim: Claim, size_bytes: int) -> None:
@@ -96,10 +109,16 @@ class ResponseMemory:
         change = size_bytes - claim.size_bytes
         claim.size_bytes = size_bytes
         self.total += change
-        for counts, name in ((self._by_connection, claim.connection), (self._by_user, claim.user)):
+        owner = (
+            (self._by_user, claim.user) if claim.user else (self._by_anonymous_connection, claim.connection)
+        )
+        for counts, name in ((self._by_connection, claim.connection), owner):
             counts[name] += change
             if not counts[name]:
                 del counts[name]
+        if not size_bytes:
+            self._sending.pop(claim, None)
+            self._checked.pop(claim, None)
         if change < 0:
             self._schedule()
 
@@ -110,12 +129,11 @@ class ResponseMemory:
 
     def on_sending(self, claim: Claim, sender: Sender) -> None:
         """Record that the claim's response waits in the transport."""
-        self._sending[claim] = (sender, 0)
+        if claim.size_bytes:
+            self._sending[claim] = sender
 
-    def remove(self, claim: Claim) -> None:
-        """Free the claim's room, and end its wait."""
-        self.resize(claim, 0)
-        self._sending.pop(claim, None)
+    def end_wait(self, claim: Claim) -> None:
+        """Remove the claim from its queue, if it waits."""
         queue = self._waiting.get(claim.connection, {})
         if queue.pop(claim, None) is not None:
             if not queue:
@@ -144,7 +162,7 @@ class ResponseMemory:
 
 
 def _counted(size_bytes: int) -> int:
-    """Return the size that a response counts as. A single huge one must not use up a capped pool."""
+    """Return the size that a response counts as. A single huge one must not use up the pool."""
     if size_bytes <= limits.RESPONSE_SIZE_BYTES_FREE:
         return 0
     return min(size_bytes, limits.RESPONSES_SIZE_BYTES_MAX)
@@ -183,20 +201,33 @@ class Claim:
         if not has_room.is_set():
             raise no_room()
 
+    @property
+    def is_excessive(self) -> bool:
+        """True if the response must not be passed to a transport that could never discard it.
+
+        The response to a write does not wait for room, so nothing else limits those.
+        """
+        return self._memory.is_excessive(self)
+
     def keep_for(self, sender: Sender) -> None:
         """Record that the response waits in the transport, which calls `release` afterwards."""
         self._memory.on_sending(self, sender)
 
     def release(self, _: object = None) -> None:
         """Free the room, and stop waiting for more."""
-        self._memory.remove(self)
+        self._memory.resize(self, 0)
+        self._memory.end_wait(self)
 
 
 class StreamClaim(Claim):
     """The room of a stream, which learns the size of its responses only by producing them."""
 
-    def __init__(self, memory: ResponseMemory, user: str, connection: str, wake: Callable[[], None]) -> None:
+    def __init__(
+        self, memory: ResponseMemory, user: str, connection: str, sender: Sender, wake: Callable[[], None]
+    ) -> None:
         super().__init__(memory, user, connection)
+        self._sender = sender
+        sender.add_done_callback(self.release)
         self._wake: Callable[[], None] | None = wake
 
     def may_produce(self) -> bool:
@@ -210,11 +241,12 @@ class StreamClaim(Claim):
         """Count the responses until the stream calls `set(0)`."""
         if self._wake is not None:
             self.set(sum(map(len, responses)))
+            self.keep_for(self._sender)
 
     def close(self) -> None:
-        """Free the room. The stream's last responses neither wait nor count."""
+        """Stop waiting. Unread responses still count, but the stream's last ones neither wait nor count."""
         self._wake = None
-        self.release()
+        self._memory.end_wait(self)
 
 
 def no_room() -> Overloaded:

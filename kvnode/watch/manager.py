@@ -32,7 +32,7 @@ from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.prefetch import Prefetcher
 from kvnode.runtime.request_context import RequestContext
-from kvnode.runtime.response_memory import ResponseMemory
+from kvnode.runtime.response_memory import ResponseMemory, Sender
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.work_queue import WorkQueue
 from kvnode.shard.event_buffer import last_complete_index
@@ -89,7 +89,7 @@ class WatchManager(Subsystem):
         self.loop = self.driver.loop
         self.clock = self.driver.times.clock
         self.streams: dict[ScheduledStream, None] = {}
-        self.responses = ResponseMemory(self.loop, is_capped=False)
+        self.responses = ResponseMemory(self.loop)
         """The responses that the streams' clients have not read yet."""
         self.count = 0
         """The number of open subscriptions."""
@@ -112,9 +112,9 @@ class WatchManager(Subsystem):
         )
         self._feeds = WatchMultiplexer(self.transport.watch, self._other_replicas, self.loop.time, self.rng)
 
-    def stream(self, user: str = "", connection: str = "") -> Stream:
+    def stream(self, user: str, connection: str, sender: Sender) -> Stream:
         """Create the stream for a `Watch` call. Raise `Unavailable` if this node is not serving."""
-        stream = Stream(self, user, connection)
+        stream = Stream(self, user, connection, sender)
         self.add_stream(stream)
         return stream
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 from kvapi.v1 import kv_pb2
 from kvnode.errors import KvnodeError, StaleShardMap
 from kvnode.grpc_status import to_operation_error
-from kvnode.runtime.response_memory import StreamClaim
+from kvnode.runtime.response_memory import Sender, StreamClaim
 from kvnode.runtime.waiters import resolve
 from kvnode.types import Shard
 from kvnode.watch.event_batch import RESPONSE_US, VISIT_US, Budget, EventBatch, Reader
@@ -60,8 +60,10 @@ class Subscription:
 class Stream:
     """The state of one `Watch` call. Requests go to `begin`, `grant` and `end`, and `responses` drains it."""
 
-    def __init__(self, manager: WatchManager, user: str, connection: str) -> None:
-        self._claim = StreamClaim(manager.responses, user, connection, partial(manager.on_ready, self))
+    def __init__(self, manager: WatchManager, user: str, connection: str, sender: Sender) -> None:
+        self._claim = StreamClaim(
+            manager.responses, user, connection, sender, partial(manager.on_ready, self)
+        )
         self._manager = manager
         self.user = user
         self.running: dict[int, dict[Shard, Subscription]] = {}

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Iterator
-from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
@@ -19,8 +18,6 @@ from tests.support import harness
 from tests.support.cluster import start_cluster
 from tests.support.restored import create_replacement_cluster, read_all, restore
 from tests.support.secured import kvctl
-from tests.wire import frames as h2
-from tests.wire import raw
 
 SHARDS = 2
 SETTINGS = {**harness.SMALL_STORAGE, **harness.EARLY_SNAPSHOTS}
@@ -149,27 +146,3 @@ async def test_rows_survive_snapshot_restart_backup_and_export(tmp_path: Path) -
             assert await kv.delete_prefix("{") == 2
             kvctl(new, "import", exported)
             assert {item.key: item.value async for item in kv.range(prefix="{")} == large
-
-
-@pytest.fixture
-def kvwire_node() -> Iterator[Playground]:
-    """Run one node on kvwire, whichever transport the other tests use."""
-    with start_cluster(nodes=1, transport="kvwire") as node:
-        yield node
-
-
-@pytest.mark.any_transport
-async def test_unread_responses_on_many_connections_are_cancelled(kvwire_node: Playground) -> None:
-    """Only kvwire tells the node when a response has been sent. Its other clients are still served."""
-    async with harness.connect(kvwire_node) as client:
-        await client.put("unread", largest(0))
-    batch = kv_pb2.BatchRequest(operations=[{"get": {"key": b"unread"}}] * 5).SerializeToString()
-    async with AsyncExitStack() as stack:
-        peers = [await stack.enter_async_context(raw.connect(kvwire_node.endpoints[0])) for _ in range(10)]
-        for peer in peers:
-            peer.refills = False
-            await peer.send(h2.request(1, "/kvapi.v1.KV/Batch"), h2.data(1, h2.message(batch), end=True))
-            await peer.take(h2.HEADERS, 1)
-        await peers[0].take(h2.RST_STREAM, 1)
-        async with harness.connect_node(kvwire_node.endpoints[0]) as node:
-            assert (await node.kv.Get(kv_pb2.GetRequest(key=b"unread"), timeout=30)).value == largest(0)

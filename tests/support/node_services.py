@@ -61,6 +61,8 @@ async def serve(
         outcome, _ = await call.outcome
     finally:
         call.cancel()
+        if call.claim is not None:
+            call.claim.release()
     if isinstance(outcome, KvnodeError):
         raise outcome
     return parse_kv_response(method.name, outcome)

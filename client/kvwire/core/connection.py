@@ -68,8 +68,8 @@ class Connection(Generic[AnyStream]):
         """Called when the output buffer is so large that it must be written immediately."""
         self.is_writable = True
         """False while the transport applies backpressure. No DATA frames are sent then."""
-        self.dequeued_bytes = 0
-        """The data of all streams that was queued and has been sent since."""
+        self.sent_bytes = 0
+        """The data that `Stream.send` has sent on all streams, at once or from their queues."""
         self.has_sent = False
         """True if HEADERS or DATA were sent since the server last received a PING."""
         self.frame_size_max = limits.FRAME_SIZE_BYTES_MAX

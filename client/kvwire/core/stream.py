@@ -295,8 +295,8 @@ class Stream(Generic[AnyConnection]):
 
     @property
     def connection_progress_bytes(self) -> int:
-        """The queued data that this stream's connection has sent so far, on any stream."""
-        return self.connection.dequeued_bytes
+        """The data that this stream's connection has sent so far, on any stream."""
+        return self.connection.sent_bytes
 
     def send(self, message: bytes, compressed: int = 0, ends: bool = False) -> bool:
         """Send a message, and end the stream if `ends` is set.
@@ -316,6 +316,7 @@ class Stream(Generic[AnyConnection]):
         ):
             self.send_window -= size
             connection.send_window -= size
+            connection.sent_bytes += size
             connection.has_sent = True
             head = frames.frame_header(DATA, END_STREAM if ends else 0, self.id, size)
             connection.put(b"".join([head, _prefix(compressed, len(message)), message]))
@@ -367,7 +368,7 @@ class Stream(Generic[AnyConnection]):
                 return self.send_window > 0
             self.send_window -= size
             connection.send_window -= size
-            connection.dequeued_bytes += size
+            connection.sent_bytes += size
             budget -= size
             connection.has_sent = True
             if size == len(chunk):

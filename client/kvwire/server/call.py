@@ -297,25 +297,22 @@ class ServerCall(Stream["ServerConnection"]):
         if self.drained is not None:
             self.on_writable()
         if self.task is None and self.callbacks is not None:
-            self.run_done_callbacks(None)
+            self.run_done_callbacks()
         self._dispatcher.close()
 
     def add_done_callback(self, callback: Callable[[Any], None]) -> None:
-        """Register `callback(context)` to run when the call ends. Without a handler task, it gets None."""
+        """Register `callback(None)` to run when the call has ended and no response is queued."""
         if self.callbacks is None:
             self.callbacks = []
         self.callbacks.append(callback)
 
-    def run_done_callbacks(self, context: ServicerContext | None) -> None:
-        """Run the done callbacks.
-
-        The context is passed in, because storing it in the call would create a reference cycle.
-        """
+    def run_done_callbacks(self) -> None:
+        """Run the done callbacks, and drop them because they may refer to the call."""
         callbacks = self.callbacks or []
         self.callbacks = None
         for callback in callbacks:
             try:
-                callback(context)
+                callback(None)
             except Exception:
                 logger.exception("a done callback of %s failed", self.path)
 

@@ -56,8 +56,8 @@ async def run(call: ServerCall) -> None:
     finally:
         if not call.done:
             call.finish(UNKNOWN, f"the handler of {call.path} exited without a response")
-        if call.callbacks is not None:
-            call.run_done_callbacks(context)
+        if call.callbacks is not None and not call.is_blocked:  # Otherwise they run when the stream closes.
+            call.run_done_callbacks()
         call.task = None  # A cancelled task keeps its traceback, whose frames refer to the call.
 
 

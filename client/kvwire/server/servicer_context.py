@@ -36,7 +36,7 @@ class ServicerContext(grpc.aio.ServicerContext[Any, Any]):
     _aborted = False
 
     def __init__(self, call: ServerCall) -> None:
-        self._call = call
+        self.call = call
 
     # ---- used by `ServerCall` ------------------------------------------------------------------------------
 
@@ -57,25 +57,25 @@ class ServicerContext(grpc.aio.ServicerContext[Any, Any]):
     async def read(self) -> Any:
         """Return the next request message, or `grpc.aio.EOF` at the end of the stream."""
         self._check()
-        return await read_request(self._call)
+        return await read_request(self.call)
 
     async def write(self, message: Any) -> None:
         """Send a response, and wait while flow control or backpressure blocks it."""
         self._check()
-        await write_response(self._call, message)
+        await write_response(self.call, message)
 
     def _check(self) -> None:
-        if self._call.done and not self._call.is_cancelled:
+        if self.call.done and not self.call.is_cancelled:
             raise grpc.aio.UsageError("RPC already finished.")
 
     async def send_initial_metadata(self, initial_metadata: Any) -> None:
         """Send the initial metadata now. Raises UsageError if it has been sent already."""
         self._check()
-        if self._call.headers_sent:
+        if self.call.headers_sent:
             raise grpc.aio.UsageError("Send initial metadata failed: already sent")
-        self._call.initial_metadata = encode_metadata(initial_metadata)
-        if not self._call.done:
-            self._call.send_headers()
+        self.call.initial_metadata = encode_metadata(initial_metadata)
+        if not self.call.done:
+            self.call.send_headers()
 
     async def abort(self, code: Any, details: str = "", trailing_metadata: Any = ()) -> NoReturn:
         """Set an error status and raise `grpc.aio.AbortError` to end the handler."""
@@ -105,7 +105,7 @@ class ServicerContext(grpc.aio.ServicerContext[Any, Any]):
 
     def invocation_metadata(self) -> Any:
         """Return the metadata that the client sent."""
-        return self._call.head.metadata
+        return self.call.head.metadata
 
     def set_code(self, code: Any) -> None:
         """Set the status code of the call."""
@@ -126,17 +126,17 @@ class ServicerContext(grpc.aio.ServicerContext[Any, Any]):
 
     def set_compression(self, compression: grpc.Compression) -> None:
         """Compress the responses if the client accepts that. Raises RuntimeError after headers are sent."""
-        if self._call.headers_sent:
+        if self.call.headers_sent:
             raise RuntimeError("compression must be set before the initial metadata is sent")
-        self._call.server.compress(self._call, compression)
+        self.call.server.compress(self.call, compression)
 
     def disable_next_message_compression(self) -> None:
         """Send the next message uncompressed, to protect secrets from attacks such as CRIME and BREACH."""
-        self._call.skip_next_compression = True
+        self.call.skip_next_compression = True
 
     def peer(self) -> str:
         """Return the client's address, such as "ipv4:127.0.0.1:1234"."""
-        return str(self._call.protocol.peer)
+        return str(self.call.protocol.peer)
 
     def peer_identities(self) -> Iterable[bytes] | None:
         """Return the names in the client's certificate, or None if there is no certificate."""
@@ -152,25 +152,25 @@ class ServicerContext(grpc.aio.ServicerContext[Any, Any]):
 
     def auth_context(self) -> Mapping[str, Iterable[bytes]]:
         """Return the security properties of the client's connection."""
-        found: Mapping[str, Iterable[bytes]] = self._call.protocol.auth_context
+        found: Mapping[str, Iterable[bytes]] = self.call.protocol.auth_context
         return found
 
     def time_remaining(self) -> float | None:  # type: ignore[override]
         """Return the seconds until the deadline, or None if there is no deadline."""
-        deadline = self._call.deadline
-        return None if deadline is None else max(0.0, deadline - self._call.server.loop.time())
+        deadline = self.call.deadline
+        return None if deadline is None else max(0.0, deadline - self.call.server.loop.time())
 
     def add_done_callback(self, callback: Callable[[Any], None]) -> None:
-        """Register `callback(context)` to run when the call ends."""
-        self._call.add_done_callback(callback)
+        """Register `callback(context)` to run when the call has ended and no response is queued."""
+        self.call.add_done_callback(lambda _: callback(self))
 
     def cancelled(self) -> bool:
         """Return True if the call was cancelled by the client, its deadline or a server shutdown."""
-        return self._call.is_cancelled
+        return self.call.is_cancelled
 
     def done(self) -> bool:
         """Return True if the call has ended."""
-        return self._call.done
+        return self.call.done
 
 
 async def write_response(call: ServerCall, response: Any) -> None:

@@ -19,7 +19,7 @@ from kvnode.api.auth import policy
 from kvnode.api.auth.authorizer import InlineHandler, MethodAuthorizer, check_headers
 from kvnode.api.auth.describe import describe
 from kvnode.api.auth.kv_guard import KvGuard
-from kvnode.api.client_calls import AwaitedCall
+from kvnode.api.client_calls import AwaitedCall, GrpcioSender, sender_of
 from kvnode.api.health import KV_SERVICE
 from kvnode.api.kv_service import KvService
 from kvnode.api.methods import KEYSPACE_METHODS, KEYSPACES_SERVICE, METHODS
@@ -30,6 +30,11 @@ from kvnode.grpc_status import abort
 from kvnode.observability.rpc import Trailers
 from kvnode.security.authenticator import Authenticator
 from kvnode.security.principal import ANONYMOUS, CALLER, Principal
+
+RESPONSE_DISCARDED = (
+    "the request was executed, but its response was discarded because clients have not read too many earlier "
+    "ones; read the earlier responses, and do not repeat a write without its request id"
+)
 
 
 class AuthInterceptor:
@@ -92,13 +97,20 @@ class AuthInterceptor:
 async def await_guarded(
     guard: KvGuard, call: AwaitedCall, message: bytes
 ) -> tuple[bytes | KvnodeError, Trailers]:
-    """Serve a call, and return the outcome that its caller may see now, with the trailing metadata."""
+    """Serve a call, and return the outcome that its caller may see now, with the trailing metadata.
+
+    If this returns, the caller must release `call.claim`.
+    """
     try:
         guard.on_call(call, message)
         outcome, trailers = await call.outcome
         return call.checked(
             outcome
         ), trailers  # The rules may have changed while this task was waiting to run.
+    except BaseException:
+        if call.claim is not None:
+            call.claim.release()
+        raise
     finally:
         call.last_check = None
         call.cancel()
@@ -106,7 +118,16 @@ async def await_guarded(
 
 async def _await_call(guard: KvGuard, message: bytes, context: Any) -> bytes:
     """Serve a call on grpcio, or a compressed one on kvwire."""
-    outcome, trailers = await await_guarded(guard, AwaitedCall(context, asyncio.get_running_loop()), message)
+    call = AwaitedCall(context, asyncio.get_running_loop())
+    outcome, trailers = await await_guarded(guard, call, message)
+    if (claim := call.claim) is not None:
+        sender = sender_of(context)
+        if isinstance(sender, GrpcioSender) and claim.is_excessive:
+            claim.release()
+            del outcome, call  # grpcio keeps the traceback of an abort until a garbage collection.
+            await context.abort(grpc.StatusCode.INTERNAL, RESPONSE_DISCARDED)
+        claim.keep_for(sender)
+        sender.add_done_callback(claim.release)
     if isinstance(outcome, KvnodeError):
         await abort(context, outcome, trailers)
     assert isinstance(outcome, bytes)

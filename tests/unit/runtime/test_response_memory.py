@@ -10,14 +10,14 @@ from kvnode import limits
 from kvnode.errors import Overloaded
 from kvnode.runtime import response_memory
 from kvnode.runtime.request_context import RequestContext
-from kvnode.runtime.response_memory import Claim, ResponseMemory
+from kvnode.runtime.response_memory import Claim, ResponseMemory, StreamClaim
 
 LIMIT = limits.RESPONSES_SIZE_BYTES_MAX
 LARGE = LIMIT // 4
 
 
 def pool() -> ResponseMemory:
-    return ResponseMemory(asyncio.get_running_loop(), is_capped=True)
+    return ResponseMemory(asyncio.get_running_loop())
 
 
 def within(seconds: float) -> RequestContext:
@@ -37,6 +37,7 @@ class Client:
         self._claim = claim
         self._step_bytes = step_bytes
         self._read_bytes = 0
+        self.is_blocked = True
         claim.keep_for(self)
 
     @property
@@ -46,6 +47,9 @@ class Client:
 
     def discard_response(self) -> None:
         self._claim.release()
+
+    def add_done_callback(self, callback: object) -> None:
+        pass
 
 
 async def test_connection_that_fills_the_limit_delays_only_its_own_large_responses() -> None:
@@ -72,6 +76,38 @@ async def test_writes_of_one_anonymous_connection_leave_room_for_another() -> No
 async def test_many_anonymous_connections_cannot_fill_the_memory() -> None:
     connections = [str(number) for number in range(100)]
     assert len(fill(pool(), "", connections)) == response_memory.ANONYMOUS_CONNECTIONS_MAX
+
+
+async def test_connections_of_a_user_leave_room_for_a_caller_without_a_user() -> None:
+    """A peer that forwards the watches of other users is such a caller."""
+    memory = pool()
+    for number in range(100):
+        Claim(memory, "hostile", str(number)).set(LARGE)
+    assert fill(memory, "", ["peer"])
+
+
+async def test_slow_anonymous_connections_leave_room_for_a_user() -> None:
+    memory = pool()
+    fill(memory, "", [str(number) for number in range(100)])
+    assert fill(memory, "user", ["other"])
+
+
+async def test_excessive_responses_of_one_user_do_not_make_that_of_another_excessive() -> None:
+    memory = pool()
+    claims = [Claim(memory, user, user) for user in ["hostile"] * 17 + ["other"]]
+    excessive = []
+    for claim in claims:
+        claim.set(LARGE)
+        excessive.append(claim.is_excessive)
+    assert excessive == [False] * 16 + [True, False]
+
+
+async def test_unread_events_of_a_closed_stream_still_count() -> None:
+    memory = pool()
+    claim = StreamClaim(memory, "", "a", Client(Claim(memory, "", "a"), 0), lambda: None)
+    claim.on_produced([bytes(LARGE)])
+    claim.close()
+    assert memory.total == LARGE
 
 
 async def test_all_waiting_claims_that_fit_get_room_in_one_iteration() -> None:
@@ -117,3 +153,21 @@ async def test_only_stalled_responses_are_discarded_for_a_waiting_one(
         Client(claim, response_memory.PROGRESS_BYTES_MIN if number else 1)
     await Claim(memory, "user", "other").wait(LARGE, within(30))
     assert [claim.size_bytes for claim in held] == [0] + [LARGE] * 7
+
+
+async def test_response_that_does_not_wait_for_its_client_is_not_discarded(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The gateway may still be rendering the response, or a stream may have sent it during the check."""
+    monkeypatch.setattr(response_memory, "STALL_INTERVAL", 0)
+    memory = pool()
+    held = fill(memory, "user", list("abcdefgh"))
+    clients = [Client(claim, 0) for claim in held]
+    clients[0].is_blocked = False
+    assert not fill(memory, "user", ["other"])
+    held[1].set(0)
+    held[1].set(LARGE)
+    held[1].keep_for(clients[1])
+    while held[2].size_bytes:
+        await asyncio.sleep(0)
+    assert [claim.size_bytes for claim in held] == [LARGE] * 2 + [0] * 6

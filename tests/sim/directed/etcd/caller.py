@@ -10,6 +10,7 @@ from kvapi.v1 import etcd_pb2 as pb
 from kvapi.v1.keyspaces_pb2 import KeyspaceCreate, KeyspaceRequest, KeyspaceRetention
 from kvcommon.hashing import shard_of
 from kvcommon.keyspaces import prefix_of
+from kvnode.api.client_calls import GrpcioSender
 from kvnode.api.methods import KEYSPACE_METHODS
 from kvnode.errors import KvnodeError
 from kvnode.etcd.errors import grpc_ending
@@ -58,6 +59,11 @@ class Caller:
         deadline = self.timeout and self._group.run(self._backend.loop.time) + self.timeout
         return Session(self._backend, name.lower(), {}, metadata, self.address, deadline)
 
+    def _serve_stream(self, session: Session, stream: Stream, handler: Any, requests: Any) -> None:
+        task = self._group.create_task(stream.receive_from(handler(session, requests)))
+        session.sender = GrpcioSender(task)
+        task.add_done_callback(session.release)
+
     async def _on_node(self, work: Coroutine[Any, Any, _T]) -> _T:
         try:
             return await self._group.create_task(work)
@@ -92,7 +98,7 @@ class Caller:
         method = _METHODS[name]
         stream = Stream(method.response)
         session = self._session(name, [REQUIRE_LEADER] if requires_leader else ())
-        self._group.create_task(stream.receive_from(method.handler(session, stream.requests())))
+        self._serve_stream(session, stream, method.handler, stream.requests())
         return stream
 
     def responses(self, name: str, /, **fields: Any) -> Stream:
@@ -100,7 +106,7 @@ class Caller:
         method = _METHODS[name]
         stream = Stream(method.response)
         request = method.request(**fields).SerializeToString()
-        self._group.create_task(stream.receive_from(method.handler(self._session(name), request)))
+        self._serve_stream(self._session(name), stream, method.handler, request)
         return stream
 
     async def watch(self, requires_leader: bool = False, **fields: Any) -> Stream:
@@ -119,6 +125,9 @@ class Stream:
         self._response_class = response_class
         self._requests: asyncio.Queue[bytes] = asyncio.Queue()
         self._responses: asyncio.Queue[bytes | KvnodeError] = asyncio.Queue()
+        self.is_reading = asyncio.Event()
+        """Clear this to block the node's handler after its next response."""
+        self.is_reading.set()
 
     async def requests(self) -> AsyncIterator[bytes]:
         """Yield the requests to the node's handler."""
@@ -130,6 +139,7 @@ class Stream:
         try:
             async for response in responses:
                 self._responses.put_nowait(response)
+                await self.is_reading.wait()
         except KvnodeError as error:
             self._responses.put_nowait(error)
 

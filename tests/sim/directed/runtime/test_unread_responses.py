@@ -15,6 +15,7 @@ from kvnode.etcd import watcher
 from kvnode.runtime.response_memory import ANONYMOUS_CONNECTIONS_MAX, Claim, ResponseMemory
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.etcd.caller import create
+from tests.sim.directed.etcd.test_keyspace_replicas import without_replica
 from tests.support.keyspaces import put_op
 
 VALUE = bytes(100_000)
@@ -114,3 +115,21 @@ async def test_large_revision_is_not_read_before_there_is_room_for_it(
     assert not read.done()
     unread[0].release()
     assert len((await read).changes.events) == 2
+
+
+@on_simulated_cluster(nodes=4)
+async def test_events_from_another_node_count_until_the_stream_takes_them(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    etcd = await create(cluster, name := without_replica(cluster))
+    stream = await etcd.watch()
+    stream.is_reading.clear()
+    for _ in range(2):
+        revision = await etcd.put(b"key", VALUE)
+        await asyncio.sleep(0.5)
+    memory = cluster.node(name).kv.responses
+    assert memory.total > len(VALUE)
+    stream.is_reading.set()
+    await stream.events(revision)
+    await asyncio.sleep(0.5)
+    assert memory.total == 0
