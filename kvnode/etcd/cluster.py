@@ -130,7 +130,7 @@ async def authenticate(
     backend = session.backend
     if backend.authenticator.tls is None and not request.password.startswith("kvt_"):
         raise KeyspaceError("this node does not use TLS, so it has no users", kind="auth_disabled")
-    as_user = replace(session, metadata=(("authorization", f"Bearer {request.password}"),))
+    as_user = replace(session, metadata=(("authorization", f"Bearer {request.password}"),), sender=None)
     try:
         if as_user.caller().user != request.name or not request.name:
             raise Unauthenticated("the token belongs to another user")

@@ -136,7 +136,7 @@ class WatchStream:
             self.user,
             session.address,
             session.sender,
-            partial(self._manager.on_ready, self),
+            partial(self._manager.on_room, self),
         )
         self.error: KvnodeError | None = None
         self._is_closed = False

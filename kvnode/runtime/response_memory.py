@@ -247,6 +247,7 @@ class StreamClaim(Claim):
         """Stop waiting. Unread responses still count, but the stream's last ones neither wait nor count."""
         self._wake = None
         self._memory.end_wait(self)
+        self.keep_for(self._sender)  # The stream may hold room that it was granted but has not used.
 
 
 def no_room() -> Overloaded:

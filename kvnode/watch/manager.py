@@ -260,6 +260,14 @@ class WatchManager(Subsystem):
         self._ready[stream] = None
         self._schedule()
 
+    def on_room(self, stream: ScheduledStream) -> None:
+        """Schedule a stream that has been granted room for its responses, ahead of all other streams.
+
+        The grants fill the pool until their streams are served, so any stream before them would have to wait.
+        """
+        self.on_ready(stream)
+        self._ready.move_to_end(stream, last=False)
+
     def _schedule(self) -> None:
         if self._ready and not self._is_scheduled:
             self._is_scheduled = True

@@ -61,9 +61,7 @@ class Stream:
     """The state of one `Watch` call. Requests go to `begin`, `grant` and `end`, and `responses` drains it."""
 
     def __init__(self, manager: WatchManager, user: str, connection: str, sender: Sender) -> None:
-        self._claim = StreamClaim(
-            manager.responses, user, connection, sender, partial(manager.on_ready, self)
-        )
+        self._claim = StreamClaim(manager.responses, user, connection, sender, partial(manager.on_room, self))
         self._manager = manager
         self.user = user
         self.running: dict[int, dict[Shard, Subscription]] = {}

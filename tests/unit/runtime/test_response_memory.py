@@ -171,3 +171,20 @@ async def test_response_that_does_not_wait_for_its_client_is_not_discarded(
     while held[2].size_bytes:
         await asyncio.sleep(0)
     assert [claim.size_bytes for claim in held] == [LARGE] * 2 + [0] * 6
+
+
+async def test_granted_room_of_a_closed_stream_can_be_discarded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(response_memory, "STALL_INTERVAL", 0)
+    memory = pool()
+    held = fill(memory, "user", list("abcdefgh"))
+    client = Client(Claim(memory, "", "z"), 0)
+    granted = asyncio.Event()
+    claim = StreamClaim(memory, "user", "z", client, granted.set)
+    monkeypatch.setattr(client, "discard_response", claim.release)
+    assert not claim.may_produce()
+    held[0].release()
+    await granted.wait()
+    claim.close()
+    held[0].set(LARGE - claim.size_bytes)
+    await Claim(memory, "user", "other").wait(LARGE, within(5))
+    assert claim.size_bytes == 0

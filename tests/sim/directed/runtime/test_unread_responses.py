@@ -10,7 +10,9 @@ import pytest
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient
 from kvnode import limits
+from kvnode.api.client_calls import GrpcioSender
 from kvnode.codec.messages import KeyspaceChanges, KeyspaceRequest
+from kvnode.errors import Overloaded
 from kvnode.etcd import watcher
 from kvnode.runtime.response_memory import ANONYMOUS_CONNECTIONS_MAX, Claim, ResponseMemory
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
@@ -133,3 +135,28 @@ async def test_events_from_another_node_count_until_the_stream_takes_them(
     await stream.events(revision)
     await asyncio.sleep(0.5)
     assert memory.total == 0
+
+
+@on_simulated_cluster(nodes=1)
+async def test_room_that_waiting_streams_are_granted_does_not_make_other_streams_wait(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """Otherwise the queue of a busy node would never drain, although all clients read."""
+    watches = cluster.node("n1").serving.watches
+    served: list[str] = []
+
+    def send_error(connection: str) -> None:
+        stream = watches.stream("", connection, GrpcioSender(asyncio.Future()))
+        stream.responses().add_done_callback(lambda _: served.append(connection))
+        stream.end(1, Overloaded("a small response"))
+
+    unread = fill(watches.responses, MANY)
+    for number in range(100):
+        send_error(f"waiting {number}")
+    await asyncio.sleep(0.5)
+    assert not served
+    for claim in unread:
+        claim.release()
+    send_error("new")
+    await cluster.until(lambda: len(served) == 101, within=1)
+    assert served.index("new") < 50
