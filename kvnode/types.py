@@ -31,6 +31,8 @@ BOUNDED: Final[int] = kv_pb2.CONSISTENCY_BOUNDED
 
 LOCAL_PREFIX: Final = b"l"
 """The key prefix of local rows, which belong to one replica and which a snapshot does not replace."""
+META_KEY: Final = b"m"
+"""The key of the row that holds a shard's log position. Only a complete side of the shard has this row."""
 
 
 class Value:

@@ -36,7 +36,6 @@ from kvnode.runtime.wal_replay import Identity, Recovered
 from kvnode.shard.expiry import EXPIRING, LEASED
 from kvnode.shard.failed_entry import MarkEntry, command_name, describe_entry, failure_in
 from kvnode.shard.row_layout import DATA, META
-from kvnode.shard.row_validation import META_FIELDS
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.transaction_table import Prepared, TxnOutcome
 from kvnode.storage.long_keys import LINK_SIZE_BYTES, ROOT_SIZE_BYTES
@@ -61,8 +60,10 @@ class SurvivingDataDir(NamedTuple):
 class _Side(NamedTuple):
     """The contents of one side of a shard. The greater of two sides is more likely to be the active one."""
 
-    has_all_keys: bool = False
     applied: Index = 0
+    """The index in the side's META row, or 0 without one."""
+    may_be_whole: bool = False
+    """False if the side has keys but no META row, which a snapshot writes last and a sweep deletes first."""
     rows: int = 0
 
 
@@ -70,7 +71,6 @@ def guess_sides(store: LmdbStore, shards: int, path: str) -> list[str]:
     """Choose each shard's side if the store has lost that record. Return sentences for the loss report."""
     if store.are_sides_known:
         return []
-    store.skip_corrupt_rows()
     report = [f"{path}: the rows that locate its shards are lost, so the salvage has searched for them."]
     flagged = []
     for shard in range(shards):
@@ -80,26 +80,24 @@ def guess_sides(store: LmdbStore, shards: int, path: str) -> list[str]:
         second = _read_side(store, shard)
         if second > first:
             flagged.append(shard)
-        if any(first) and any(second):
+        if all(side.applied or side.rows for side in (first, second)):
             report.append(
                 f"Shard {shard} has two copies in {path}, because a snapshot was replacing it. The salvage "
-                "guesses that the newest copy with all keys is the right one. Writes and leases may be lost."
+                "guesses that the newest complete copy is the right one. Writes and leases may be lost."
             )
     store.assume_sides(flagged)
     return report
 
 
-def _read_side(store: Store, shard: Shard) -> _Side:
-    """Describe a side. One that is partly swept lacks keys, and one that is partly written usually META."""
+def _read_side(store: LmdbStore, shard: Shard) -> _Side:
+    skipped = store.skip_corrupt_rows()
     try:
-        rows, _ = store.count(shard, DATA, successor(DATA), sys.maxsize)
         meta = store.get(shard, META)
+        may_have_meta = meta is not None or shard in skipped
+        rows, _ = store.count(shard, DATA, successor(DATA), sys.maxsize)
     except Corrupt:
         return _Side()
-    if meta is None:
-        return _Side(rows=rows)
-    applied, *_, keys, tombstones = META_FIELDS.unpack_from(meta)
-    return _Side(rows >= keys + tombstones, applied, rows)
+    return _Side(StateMachine.position(meta).index, may_have_meta or not rows, rows)
 
 
 class _Replayed(ReplayedLog):

@@ -9,7 +9,7 @@ import google_crc32c
 from kvapi.v1.replication_pb2 import InstallSnapshotRequest
 from kvnode.errors import Corrupt
 from kvnode.shard.replica import Replica
-from kvnode.shard.row_layout import Position
+from kvnode.shard.row_layout import META, Position
 from kvnode.shard.row_validation import SnapshotValidator
 from kvnode.storage.disk import Disk, retry_if_full
 from kvnode.storage.snapshot import decode_chunk
@@ -26,6 +26,7 @@ class IncomingSnapshot:
     """One transfer. The event loop collects its chunks, and the store thread writes them in steps.
 
     Invariant: the last step succeeds only if the store has received every row, and all of them are valid.
+    Only that step writes the META row, by which a salvage recognizes a complete side.
     """
 
     def __init__(self, replica: Replica, first: InstallSnapshotRequest, now: Seconds) -> None:
@@ -43,6 +44,7 @@ class IncomingSnapshot:
         self._identity = _identity(first)
         self._chunks: list[bytes] = []
         self._offset = 0
+        self._meta = b""
         self._validator = SnapshotValidator(Position(first.last_index, first.last_term))
         self._has_failed = False
 
@@ -85,8 +87,17 @@ class IncomingSnapshot:
         self._validator.check(pace(_rows(chunks)))
         if is_last:
             self._validator.check_complete()
-        retry_if_full(disk, lambda: store.stage(self.replica.shard, pace(_rows(chunks))))
+        retry_if_full(disk, lambda: store.stage(self.replica.shard, pace(self._staged(chunks, is_last))))
         self._has_failed = False
+
+    def _staged(self, chunks: list[bytes], is_last: bool) -> Iterator[Row]:
+        for row in _rows(chunks):
+            if row[0] == META:
+                self._meta = row[1]
+            else:
+                yield row
+        if is_last:
+            yield META, self._meta
 
 
 def _rows(chunks: list[bytes]) -> Iterator[Row]:

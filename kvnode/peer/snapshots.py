@@ -437,7 +437,11 @@ class Snapshots:
             self._refusals.pop(shard, None)
             self._installed_index[shard] = request.last_index
             self.tables[shard].reset()
-            replica.on_snapshot_installed(request.last_index, request.last_term)
+            try:
+                replica.on_snapshot_installed(request.last_index, request.last_term)
+            except Corrupt as error:
+                self.driver.fatal(error)  # Half of the state in memory still belongs to the old rows.
+                raise
             self.flusher.replaced.pop(shard)
             sender = request.message.from_node
             seconds = self.driver.loop.time() - began

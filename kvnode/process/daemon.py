@@ -49,6 +49,7 @@ from kvnode.peer.grpc_transport import GrpcTransport
 from kvnode.process import reload
 from kvnode.process.apply_marker import ApplyMarker
 from kvnode.process.cert_reloader import CertificateReloader
+from kvnode.process.crashes import RunMarker
 from kvnode.process.exit_codes import EXPECTED_ERRORS, OK, UNUSABLE_CONFIG, exit_code
 from kvnode.process.memory import collect_periodically, use_one_heap
 from kvnode.process.sd_notify import SystemdNotifier
@@ -129,7 +130,11 @@ def run_node(config: Config, load: LoadConfig) -> None:
 
 
 async def _run(config: Config, load: LoadConfig) -> int:
-    return await Process(config, load, SystemdNotifier(os.environ)).run()
+    process = Process(config, load, SystemdNotifier(os.environ))
+    code = await process.run()
+    if process.run_marker is not None:
+        process.run_marker.remove()
+    return code
 
 
 class Process:
@@ -150,6 +155,7 @@ class Process:
         self._tasks = BackgroundTasks(self._loop, self._on_fatal)
         self._listener: Listener | None = None
         self._etcd_ports: list[Port] = []
+        self.run_marker: RunMarker | None = None
 
     async def run(self) -> int:
         """Run the node until it stops, and return the exit code."""
@@ -356,6 +362,7 @@ class Process:
         loop = self._loop
         directory = Path(config.node.data_dir)
         lock_data_dir(directory)  # The lock is held until the process exits.
+        self.run_marker = RunMarker(directory)
         if config.node.reset_when_removed:
             finish_deletion(directory)
         tracing = Tracing(config.tracing, config.node.name, config.node.advertise, config.cluster.id)

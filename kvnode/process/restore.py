@@ -11,6 +11,7 @@ import uuid
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, nullcontext
+from functools import partial
 from pathlib import Path
 
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
@@ -21,6 +22,7 @@ from kvnode.config.fields import MIB
 from kvnode.config.settings import Config, ConfigError
 from kvnode.errors import Corrupt, UnusableDirectory
 from kvnode.membership import generation
+from kvnode.process.crashes import crash_of
 from kvnode.process.exit_codes import (
     EXPECTED_ERRORS,
     OK,
@@ -168,11 +170,16 @@ def _restore(config: Config, backup: BackupFile, cluster_map: ClusterMap, now_ms
 
 def salvage(directories: Sequence[str], confirmed: str, stop_before: Mapping[Shard, Index]) -> int:
     """Run `kvnode salvage` and return its exit code. `confirmed` is the cluster id passed to --yes."""
+    paths = dict.fromkeys(map(os.path.realpath, directories))
     try:
         with ExitStack() as stack:
-            sources = [
-                _open_data_dir(path, stack) for path in dict.fromkeys(map(os.path.realpath, directories))
-            ]
+            for path in paths:
+                if crash := crash_of(partial(_open_data_dir, path, stack)):
+                    raise UnusableDirectory(
+                        f"reading {path} crashed with {crash}, so its store is probably corrupt: "
+                        "omit this directory, or restore a backup if it is the only one"
+                    )
+            sources = [_open_data_dir(path, stack) for path in paths]
             found = Salvage(sources, stop_before, _show_entry if sys.stderr.isatty() else None)
             print(*found.header.losses, sep="\n", file=sys.stderr)
             if confirmed != found.header.cluster_id or sys.stdout.isatty():

@@ -33,12 +33,12 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from kvnode.types import Index, Span, Term
+from kvnode.types import META_KEY, Index, Span, Term
 
 DATA: Final = b"d"
 TOMBSTONE: Final = b"t"
 SUPERSEDED: Final = b"s"
-META: Final = b"m"
+META: Final = META_KEY
 WAITING: Final = b"w"
 PREPARED: Final = b"p"
 ENDED: Final = b"e"

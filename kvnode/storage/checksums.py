@@ -16,7 +16,7 @@ from kvnode.storage.long_keys import CHILD_FLAG, LOCAL_FLAG, SIDE_FLAG
 
 SIZE_BYTES: Final = 8
 UNKNOWN_ROOT: Final = SIDE_FLAG | LOCAL_FLAG
-"""The root of a row that has become zeros. It is reported under shard 0, but it is on neither side."""
+"""The root of a row whose key has become zeros. It is on neither side of any shard."""
 _RESIDUE: Final = 0x48674BC7
 """The CRC-32C of any byte string that ends with its own CRC."""
 _crc: Final[Callable[[bytes], int]] = google_crc32c.value
@@ -49,6 +49,6 @@ def prefix_of(key: bytes, stored: bytes) -> int:
 
 def root_of(key: bytes, stored: bytes) -> int:
     """Return the root of the side that a corrupt row belongs to (see `sides`)."""
-    if not any(key[:3]) and not any(stored[-SIZE_BYTES:]):
+    if not any(key[:3]):
         return UNKNOWN_ROOT
     return prefix_of(key, stored) & ~CHILD_FLAG

@@ -21,8 +21,11 @@ STORE_NAME = "store"
 """The subdirectory that holds the LMDB environment."""
 APPLY_MARKER_NAME = "applying"
 """The file of `kvnode.process.apply_marker`."""
+RUN_MARKER_NAME = "running"
+"""The file of `kvnode.process.crashes.RunMarker`."""
 _OWN_FILE = re.compile(
     rf"log-.+|{BALLAST_NAME}|{data_format.FORMAT_NAME}(\.new)?|{STORE_NAME}|{APPLY_MARKER_NAME}"
+    rf"|{RUN_MARKER_NAME}"
 )
 """The names of the entries that a node creates. Other entries, such as `lost+found`, are ignored."""
 

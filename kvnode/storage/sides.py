@@ -10,11 +10,13 @@ Invariants:
   side.
 - A corrupt key stays between the same two rows until its side is inactive. Only there does it reveal that a
   row is missing.
+- A row whose key has become zeros is deleted only if every prefix that it may have had is inactive, or gets a
+  corrupt key in its place.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Set
 from contextlib import contextmanager
 from itertools import islice, pairwise
 from typing import Any
@@ -34,6 +36,10 @@ FILLER_KEYS = (b"\xff\xfesides 2", b"\xff\xfesides 3", b"\xff\xfesides 4")
 """The keys of the rows between the copies, which together are larger than a page."""
 _ROW_SIZE_BYTES_MIN = 20
 """The least space that a row takes in a page, with its checksums and LMDB's header."""
+_FIRST_KEY = b"\1"
+"""Precedes every kind of row. It is not zero, because the key would then look zeroed in shard 0."""
+MARKER = b"\xff" * checksums.SIZE_BYTES
+"""The stored value of a row that stands for zeroed rows. It fails both checksums."""
 
 
 def read_record(env: Any, directory: str) -> tuple[int, list[Shard]]:
@@ -197,11 +203,72 @@ def _delete_corrupt_keys(cursor: Any, root: bytes, prefix: bytes) -> Iterator[Ro
                 corrupt_rows = 0
                 yield key, stored
         elif checksums.root_of(key, stored) == int.from_bytes(root):
-            is_on_row = cursor.delete() and bool(cursor.key())
+            is_on_row = _delete(cursor)
             continue
         else:
             corrupt_rows += 1
         is_on_row = cursor.next()
+
+
+def _delete(cursor: Any) -> bool:
+    """Delete a row, and return True if the cursor is on the next one, whose key may be empty."""
+    has_next: bool = cursor.next()
+    if cursor.prev() if has_next else cursor.last():
+        cursor.delete()
+    return has_next
+
+
+def replace_zeroed_rows(cursor: Any, root: bytes, page_bytes: int, prefixes: Set[bytes]) -> list[bytes]:
+    """Replace the zeroed rows within a page of a root's edges by markers, and return the markers' keys.
+
+    A zeroed row may have had any prefix from that of the previous intact key to that of the next one. Each of
+    those that is in `prefixes` gets a marker, which fails the same reads until its own shard is repaired.
+    """
+    rows_max = page_bytes // _ROW_SIZE_BYTES_MIN
+    markers: list[bytes] = []
+    for bound in [bound for prefix in prefixes_of(root) for bound in (prefix, end_of(prefix))]:
+        for iterate in (cursor.iterprev, cursor.iternext):
+            if not seek(cursor, bound, False):
+                continue
+            if all(any(key[:3]) for key in islice(iterate(True, False), rows_max)):
+                continue
+            for previous, following in _delete_zeroed_rows(cursor, rows_max):
+                for prefix in sorted(prefixes):
+                    if previous[:2] <= prefix <= following[:2]:
+                        key = _key_after(previous) if prefix == previous[:2] else prefix + _FIRST_KEY
+                        cursor.put(key, MARKER, overwrite=False)
+                        markers.append(key)
+    return markers
+
+
+def _delete_zeroed_rows(cursor: Any, rows_max: int) -> list[tuple[bytes, bytes]]:
+    """Delete the zeroed rows around the cursor, and return the intact keys on both sides of each run.
+
+    It continues until `rows_max` intact keys in a row, so that no zeroed key is left to misdirect a marker.
+    """
+    intact_rows = 0
+    while intact_rows < rows_max and cursor.prev():
+        intact_rows = intact_rows + 1 if checksums.is_key_intact(*cursor.item()) else 0
+    is_on_row = intact_rows == rows_max or cursor.first()
+    gaps: list[tuple[bytes, bytes]] = []
+    previous = b""
+    is_in_gap = False
+    intact_rows = 0
+    while is_on_row and intact_rows <= rows_max:
+        key, stored = cursor.item()
+        if checksums.is_key_intact(key, stored):
+            if is_in_gap:
+                gaps.append((previous, key))
+            previous = key
+            is_in_gap = False
+            intact_rows += 1
+        elif checksums.root_of(key, stored) == checksums.UNKNOWN_ROOT:
+            is_in_gap = True
+            intact_rows = 0
+            is_on_row = _delete(cursor)
+            continue
+        is_on_row = cursor.next()
+    return [*gaps, (previous, b"\xff\xff")] if is_in_gap else gaps
 
 
 def reorder_corrupt_keys(cursor: Any, bound: bytes, page_bytes: int, dropped: bytes = b"") -> None:
@@ -236,7 +303,7 @@ def reorder_corrupt_keys(cursor: Any, bound: bytes, page_bytes: int, dropped: by
             continue
         cursor.delete()
         if root.to_bytes(2) != dropped:
-            first = checksums.prefix_of(key, stored).to_bytes(2) + b"\0"
+            first = checksums.prefix_of(key, stored).to_bytes(2) + _FIRST_KEY
             is_first = previous < first and (first < cursor.key() or not cursor.key())
             moved.append((first if is_first else _key_after(previous), stored))
     cursor.putmulti(moved, overwrite=False)

@@ -42,7 +42,7 @@ from kvnode.storage.read_ahead import ReadAhead
 from kvnode.storage.store_copy import CopyFailed, Pace, StoreCopy, remove_copies, used_bytes
 from kvnode.storage.store_reader import StoreReader, is_empty, local_root, seek, shard_of
 from kvnode.storage.write_back import DATA_NAME, NO_SPACE, Start, WriteBack, undo_interrupted_commit
-from kvnode.types import LOCAL_PREFIX, Extent, Shard, Span
+from kvnode.types import LOCAL_PREFIX, META_KEY, Extent, Shard, Span
 
 CHUNK_ROWS = 64
 """The number of rows written or deleted per batch, which takes up to half a millisecond."""
@@ -151,6 +151,7 @@ class Store(Protocol):
     def sweep(self, shard: Shard, size_bytes: int, pace: Pace) -> bool:
         """Delete about `size_bytes` of a shard's inactive rows. Return True if none are left.
 
+        The first step deletes the row `META_KEY`, so that a salvage does not take the rest for a whole shard.
         Raises the same errors as `commit`.
         """
 
@@ -221,6 +222,11 @@ class LmdbStore:
         self._failed: str | None = None
         self._io_errors: Counter[_Job] = Counter()
         self._copy: StoreCopy | None = None
+        self._prefixes: set[bytes] = set()
+        """The first two bytes of all LMDB keys, even of those that have become zeros, and possibly more.
+
+        A root whose rows were all zeros at the opening is missing, but a node then fails to load that shard.
+        """
         self._used_bytes_before: int | None = None
         """Set while a commit is being synced. Until it returns, its rows still count in a memtable."""
         # `ReadAhead` enables read-ahead while the file is small. The map is not writable, so that a full disk
@@ -298,6 +304,8 @@ class LmdbStore:
             self.are_sides_known = True
             with self._env.begin() as txn, txn.cursor() as cursor:
                 roots = list(sides.roots_in_use(cursor))
+                prefixes = [prefix for root in roots for prefix in sides.prefixes_of(root.to_bytes(2))]
+                self._prefixes = {prefix for prefix in prefixes if not is_empty(cursor, prefix)}
         except lmdb.Error as error:
             raise self._reader.read_error(error) from error
         for root in roots:
@@ -406,7 +414,7 @@ class LmdbStore:
 
     def stage(self, shard: Shard, rows: Iterable[Row]) -> None:
         root = sides.other_side(self._reader.root(shard))
-        with self._side_transaction("stage", shard) as (txn, cursor):
+        with self._side_transaction("stage", shard, root) as (txn, cursor):
             if not self._sides_version:
                 sides.write_record(cursor, 0, [], self._page_bytes)
             for prefix in sides.prefixes_of(root):
@@ -421,7 +429,7 @@ class LmdbStore:
         flagged = sorted({*self._flagged} ^ {shard})
         inactive_bytes = self._reader.inactive_bytes
         active_bytes = max(0, used_bytes(self._env) - sum(inactive_bytes.values()))
-        with self._side_transaction("switch", shard) as (_, cursor):
+        with self._side_transaction("switch", shard, old, local_root(shard)) as (_, cursor):
             sides.clear_edges(cursor, old, self._page_bytes)
             if not keeps_local:
                 sides.delete_rows(cursor, local_root(shard), sys.maxsize, self._page_bytes, iter)
@@ -430,6 +438,8 @@ class LmdbStore:
             sides.write_record(cursor, self._sides_version + 1, flagged, self._page_bytes)
         # The size of the old rows is unknown. They inherit that of the staged rows, as far as it is possible.
         inactive_bytes[shard] = min(inactive_bytes[shard], active_bytes)
+        if not keeps_local:
+            self._prefixes.difference_update(sides.prefixes_of(local_root(shard)))
         self._sides_version += 1
         self._flagged = flagged
         self._reader.set_flagged(flagged)
@@ -443,9 +453,11 @@ class LmdbStore:
         except lmdb.Error as error:
             raise self._reader.read_error(error) from error
         if not is_swept:
-            with self._side_transaction("sweep", shard) as (_, cursor):
+            with self._side_transaction("sweep", shard, root) as (txn, cursor):
                 is_swept = sides.delete_rows(cursor, root, size_bytes, self._page_bytes, pace)
+                txn.delete(root + META_KEY)
         if is_swept:
+            self._prefixes.difference_update(sides.prefixes_of(root))
             self._reader.inactive_bytes.pop(shard, None)
         return is_swept
 
@@ -454,14 +466,21 @@ class LmdbStore:
         return sorted(self._reader.inactive_bytes)
 
     @contextmanager
-    def _side_transaction(self, kind: str, shard: Shard) -> Iterator[tuple[lmdb.Transaction, lmdb.Cursor]]:
-        """Open a write transaction whose growth counts as inactive rows of the shard."""
+    def _side_transaction(
+        self, kind: str, shard: Shard, *roots: bytes
+    ) -> Iterator[tuple[lmdb.Transaction, lmdb.Cursor]]:
+        """Open a write transaction for `roots`, whose growth counts as inactive rows of the shard."""
         if self._copy is not None:
             self.discard_compaction()
         before = used_bytes(self._env)
         try:
-            with self._transaction((kind, shard)) as opened:
-                yield opened
+            with self._transaction((kind, shard)) as (txn, cursor):
+                # The rows outside all shards need no marker. They are events, or a switch rewrites them.
+                prefixes = {prefix for prefix in self._prefixes if prefix < _SCRATCH_KEY[:2]}
+                for root in roots:
+                    for key in sides.replace_zeroed_rows(cursor, root, self._page_bytes, prefixes):
+                        self._reader.record_corruption(key, sides.MARKER)
+                yield txn, cursor
         except OutOfSpace:
             self._trim_file()
             raise
@@ -496,7 +515,9 @@ class LmdbStore:
                     for key, value in cursor.iternext():
                         checked += len(key) + len(value)
                         if not checksums.is_intact(key, value):
-                            self._reader.record_corruption(key, value, after)
+                            self._reader.record_corruption(
+                                key, value, after or min(self._prefixes, default=b"")
+                            )
                         elif key > after:
                             after = key
                             if checked >= size_bytes:
@@ -506,6 +527,7 @@ class LmdbStore:
         return b"", checked
 
     def _stored(self, key: bytes, value: bytes) -> Row:
+        self._prefixes.add(key[:2])
         return key, checksums.append_checksums(key, value)
 
     @contextmanager

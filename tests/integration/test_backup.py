@@ -233,6 +233,7 @@ async def test_corrupt_value_is_repaired_or_reported_by_salvage_but_never_served
             harness.await_agreement(old)
             old.stop("n2")
             flip_bit(old, "n2")
+            assert not (old.node("n2").data_path / "running").exists()
             old.start("n2")
             async with harness.connect_node(old.node("n2").address) as node:
                 request = kv_pb2.GetRequest(key=b"k", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
@@ -246,6 +247,7 @@ async def test_corrupt_value_is_repaired_or_reported_by_salvage_but_never_served
         left = old.node("n2").data_path
         assert b"in use" in kvnode("salvage", left, exit_code=1).stderr
         old.kill_all(old.names)
+    assert (left / "running").exists()
     flip_bit(old, "n2")
     before = {path: path.read_bytes() for path in left.rglob("*") if path.is_file()}
     assert kvnode("salvage", left, exit_code=2).stdout == b""

@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+import random
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
+from kvapi.v1.replication_pb2 import InstallSnapshotRequest
 from kvnode.backup.salvage import guess_sides
 from kvnode.errors import Corrupt
-from kvnode.shard.row_layout import DATA, META
+from kvnode.peer.incoming_snapshot import IncomingSnapshot
+from kvnode.shard.row_layout import CLIENT, DATA, META
 from kvnode.shard.row_validation import META_FIELDS
+from kvnode.shard.version import encode_version
 from kvnode.storage import sides
+from kvnode.storage.snapshot import encode_chunks
 from kvnode.storage.store import LmdbStore, Row
+from tests.sim.disk import SimulatedDisk
 from tests.unit.storage.test_checksums import opened
 from tests.unit.storage.test_long_keys import flip
 
@@ -45,14 +53,55 @@ def test_salvage_chooses_the_newest_whole_side(tmp_path: Path, switches: int, st
             store.switch(0, keeps_local=True)
         if state not in ("partly staged", "switched"):
             store.sweep(0, 1 << 20 if state == "swept" else 1000, iter)
-    for key in sides.RECORD_KEYS:
-        flip(tmp_path, key, 3)
+    lose_record(tmp_path)
     with pytest.raises(Corrupt):
         LmdbStore(tmp_path, 1 << 24, is_read_only=True)
     found, report = salvaged(tmp_path)
     assert found == rows(index)
     assert "the rows that locate its shards are lost" in report
     assert ("Shard 0" in report, "Shard 1" in report) == (state != "swept", False)
+
+
+def lose_record(directory: Path) -> None:
+    """Corrupt both copies of the record."""
+    for key in sides.RECORD_KEYS:
+        flip(directory, key, 3)
+
+
+@pytest.mark.parametrize("old", [rows(1), []], ids=["replica", "empty replica"])
+@pytest.mark.parametrize("steps", [1, 2, 3])
+def test_salvage_uses_a_snapshot_only_after_its_last_step(tmp_path: Path, old: list[Row], steps: int) -> None:
+    """Some kinds of rows follow META in a snapshot, for example the keys of leases."""
+    new = [*rows(2), (b"x" + bytes(8) + b"001", b"")]
+    new[:300] = [(key, encode_version(2, 2, 1, 0, 2, "n1", 1, b"new")) for key, _ in new[:300]]
+    replica: Any = SimpleNamespace(shard=0)
+    incoming = IncomingSnapshot(replica, InstallSnapshotRequest(last_index=2, last_term=1), 0.0)
+    with opened(tmp_path) as store:
+        store.commit({0: old})
+        for step, part in enumerate([new[:100], new[100:-1], new[-1:]][:steps], 1):
+            chunks = list(encode_chunks(part, 1 << 20))
+            incoming.write(SimulatedDisk(random.Random(0)), store, chunks, step == 3, iter)
+    lose_record(tmp_path)
+    assert salvaged(tmp_path)[0] == (new if steps == 3 else old)
+
+
+def test_salvage_ignores_an_abandoned_snapshot_whose_sweep_has_begun(tmp_path: Path) -> None:
+    """The sweep deletes client sessions before any key."""
+    with opened(tmp_path) as store:
+        store.commit({0: rows(1)})
+        store.stage(0, [(CLIENT + b"1", b"session"), (CLIENT + b"2", b"session"), *rows(2)])
+        store.sweep(0, 1, iter)
+    lose_record(tmp_path)
+    assert salvaged(tmp_path)[0] == rows(1)
+
+
+def test_salvage_prefers_a_side_whose_meta_row_is_corrupt_to_an_empty_one(tmp_path: Path) -> None:
+    with opened(tmp_path) as store:
+        store.stage(0, rows(1))
+        store.switch(0, keeps_local=True)
+    lose_record(tmp_path)
+    flip(tmp_path, b"".join(rows(1)[-1]), -1)
+    assert salvaged(tmp_path)[0] == rows(1)[:-1]
 
 
 @pytest.mark.parametrize("keys", [sides.RECORD_KEYS[:1], sides.RECORD_KEYS[1:], sides.RECORD_KEYS])

@@ -14,6 +14,7 @@ import pytest
 from kvnode.errors import Corrupt, CorruptRow
 from kvnode.limits import SHARDS_MAX
 from kvnode.storage import sides
+from kvnode.storage.long_keys import path_of
 from kvnode.storage.store import LmdbStore, Row, Store
 from tests.support.memory_store import MemoryStore
 from tests.support.snapshot_rows import replace_rows, sweep_all
@@ -246,10 +247,7 @@ def test_zeroed_row_of_another_shard_is_not_deleted_as_inactive(tmp_path: Path) 
     with opened(tmp_path) as store:
         store.commit({0: OLD[:20], 1: OLD[:20]})
         store.switch(0, keeps_local=True)
-    file = tmp_path / "data.mdb"
-    row = b"\0\1" + b"".join(OLD[0])
-    # LMDB's header precedes the row, and the checksums follow it.
-    file.write_bytes(re.sub(b"(?s).{8}%s.{8}" % row, bytes(len(row) + 16), file.read_bytes()))
+    zero(tmp_path, b"\0\1", OLD[:1])
     with opened(tmp_path) as store:
         sweep_all(store, 0)
         with pytest.raises(CorruptRow):
@@ -260,9 +258,7 @@ def test_zeroed_row_of_another_shard_is_not_deleted_as_inactive(tmp_path: Path) 
 def test_zeroed_rows_within_a_shard_count_for_it_and_are_repaired(tmp_path: Path, step_bytes: int) -> None:
     with opened(tmp_path) as store:
         store.commit({0: OLD[:20], 1: OLD[:20], 2: OLD[:20]})
-    file = tmp_path / "data.mdb"
-    for row in (b"\0\1" + b"".join(each) for each in OLD[9:12]):
-        file.write_bytes(re.sub(b"(?s).{8}%s.{8}" % row, bytes(len(row) + 16), file.read_bytes()))
+    zero(tmp_path, b"\0\1", OLD[9:12])
     with opened(tmp_path) as store:
         with pytest.raises(CorruptRow):
             list(store.scan(1, b"", None))
@@ -273,6 +269,81 @@ def test_zeroed_rows_within_a_shard_count_for_it_and_are_repaired(tmp_path: Path
             pass
         assert not scrubbed(store)
         assert [rows_of(store, shard) for shard in range(3)] == [OLD[:20], NEW, OLD[:20]]
+
+
+def zero(directory: Path, root: bytes, rows: list[Row], *, only_keys: bool = False) -> None:
+    """Overwrite rows with zeros, together with their headers and checksums. The store may be open."""
+    with (directory / "data.mdb").open("r+b") as file:
+        data = file.read()
+        for key, value in rows:
+            for found in re.finditer(re.escape(root + key + value), data):
+                file.seek(found.start() - (0 if only_keys else 8))
+                file.write(bytes(len(root + key) + (0 if only_keys else len(value) + 16)))
+
+
+@pytest.mark.parametrize("only_keys", [False, True])
+@pytest.mark.parametrize("switched", [(), (1,), (0, 1, 2)])
+@pytest.mark.parametrize("shard", range(3))
+@pytest.mark.parametrize("lost", [OLD[:1], OLD[17:20], OLD[:20]], ids=["first", "last", "all"])
+def test_zeroed_rows_at_an_edge_are_never_skipped_and_are_repaired(
+    tmp_path: Path, lost: list[Row], shard: int, switched: tuple[int, ...], only_keys: bool
+) -> None:
+    """The rows may also be those of a neighbor, whose repair must not make them disappear."""
+    with opened(tmp_path) as store:
+        for each in switched:
+            replace_rows(store, each, [])
+        store.commit(dict.fromkeys(range(3), OLD[:20]))
+        zero(tmp_path, bytes([0x40 * (shard in switched), shard]), lost, only_keys=only_keys)
+        repaired: list[int] = []
+        while corrupt := scrubbed(store):
+            if shard not in repaired:
+                with pytest.raises(CorruptRow):
+                    list(store.scan(shard, b"", None))
+            repaired.append(min(corrupt, key=lambda each: each == shard))
+            assert len(repaired) == len(set(repaired))
+            replace_rows(store, repaired[-1], NEW)
+        assert shard in repaired
+        for each in range(3):
+            assert rows_of(store, each) == (NEW if each in repaired else OLD[:20])
+
+
+def test_zeroed_row_stays_corrupt_after_the_repair_of_its_neighbor_and_a_restart(tmp_path: Path) -> None:
+    with opened(tmp_path) as store:
+        store.commit(dict.fromkeys(range(3), OLD[:20]))
+    zero(tmp_path, b"\0\1", OLD[:1])
+    with opened(tmp_path) as store:
+        replace_rows(store, 0, NEW)
+    with opened(tmp_path) as store:
+        with pytest.raises(CorruptRow):
+            store.get(1, OLD[0][0])
+        assert (scrubbed(store), rows_of(store, 0), rows_of(store, 2)) == ({1}, NEW, OLD[:20])
+
+
+def test_zeroed_row_of_a_long_key_is_not_skipped_after_the_repair_of_another_shard(tmp_path: Path) -> None:
+    """The row is the only one with its prefix, so nothing shows that the prefix had rows."""
+    with opened(tmp_path) as store:
+        store.commit({0: OLD[:20], 1: [(b"d" * 600, b"long")], 2: OLD[:20]})
+    zero(tmp_path, b"", [(path_of(b"\0\1", b"d" * 600)[1], b"long")])
+    with opened(tmp_path) as store:
+        replace_rows(store, 2, NEW)
+        with pytest.raises(CorruptRow):
+            list(store.scan(1, b"", None))
+        for shard in scrubbed(store):
+            replace_rows(store, shard, NEW)
+        assert (scrubbed(store), rows_of(store, 1)) == (set(), NEW)
+
+
+def test_sweep_continues_after_a_corrupt_key_that_precedes_a_zeroed_row(tmp_path: Path) -> None:
+    """The rows that it left would become part of the next snapshot."""
+    with opened(tmp_path) as store:
+        store.commit({0: [(b"d%04d" % number, b"old") for number in range(2000)]})
+        store.switch(0, keeps_local=True)
+    flip(tmp_path, b"\0\0d1000old", 3)
+    zero(tmp_path, b"\0\0", [(b"d1001", b"old")])
+    with opened(tmp_path) as store:
+        assert store.sweep(0, 1 << 20, iter)
+        store.switch(0, keeps_local=True)
+        assert rows_of(store) == []
 
 
 @pytest.mark.parametrize("row", [0, 297, 298, 299])

@@ -16,7 +16,7 @@ from kvcommon.hashing import shard_of
 from kvnode import limits
 from kvnode.errors import CorruptRow
 from kvnode.peer.snapshots import PAUSE_MAX, STALLED_AFTER
-from kvnode.shard.row_layout import DATA
+from kvnode.shard.row_layout import DATA, WAITING
 from kvnode.storage.disk import RETAINED_PREFIX, DiskFailed, OutOfSpace
 from kvnode.storage.snapshot import encode_chunks
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
@@ -277,6 +277,30 @@ async def test_failed_sync_of_a_step_is_fatal_although_its_rpc_was_cancelled(
         rpc = asyncio.ensure_future(follower.peers.snapshots.on_chunk(chunk))
         await cluster.until(lambda: on_fatal.called, 1)
     assert rpc.cancelled()
+    on_fatal.assert_called_once_with(error)
+    cluster.nodes["n3"].kill("the test")
+
+
+@on_simulated_cluster(shards=2)
+async def test_node_stops_if_it_cannot_load_the_state_of_an_installed_snapshot(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """It would otherwise apply entries with the new rows, but with its old sessions and locks."""
+    await begin_snapshot(cluster, kv)
+    follower = cluster.node("n3")
+    error = CorruptRow("a key next to the new rows is corrupt")
+    scan = follower.env.store.scan
+
+    def scan_or_fail(shard: int, start: bytes, *more: Any) -> Any:
+        if (shard, start) == (0, WAITING):
+            raise error
+        return scan(shard, start, *more)
+
+    with (
+        patch.object(follower.env.store, "scan", scan_or_fail),
+        patch.object(follower.storage.driver, "_on_fatal") as on_fatal,
+    ):
+        await cluster.until(lambda: on_fatal.called, 30)
     on_fatal.assert_called_once_with(error)
     cluster.nodes["n3"].kill("the test")
 

@@ -170,3 +170,19 @@ async def test_retained_segments_yield_when_another_program_fills_the_disk(
         await cluster.until(lambda: len(retained(cluster, "n1")) <= 1, within=1.0)
     await kv.put("more", VALUE)
     assert not storage.space.is_full
+
+
+@pytest.mark.parametrize(("restarted", "snapshots"), [(["n1"], 0), (["n1", "n2"], 1)])
+@on_simulated_cluster()
+async def test_follower_needs_a_snapshot_only_if_its_leader_has_restarted_meanwhile(
+    cluster: SimulatedCluster, kv: AsyncClient, restarted: list[str], snapshots: int
+) -> None:
+    await leave_n3_behind(cluster, kv)
+    await cluster.transfer(0, "n2")
+    for name in restarted:
+        cluster.nodes[name].kill()
+        cluster.nodes[name].start()
+        assert not retained(cluster, name)
+    await kv.put("after", "the restarts")
+    await cluster.transfer(0, "n2")
+    assert await snapshots_to_catch_up(cluster) == snapshots
