@@ -77,6 +77,10 @@ class Entry(Value):
         return self.index, self.term, self.kind, self.data
 
 
+Tree = tuple[int, int, int]
+"""One version of the store's B+tree: a number that identifies the file, the root page and the depth."""
+
+
 class Span:
     """The first rows in [start, end) of a shard's table, which a scan is about to read."""
 
@@ -99,6 +103,10 @@ class Span:
         self.keys_only = keys_only
         self.refers_to = refers_to
         """For the rows of an index, this maps a key to that of another row, which will be read too."""
+        self.link_work = 0
+        """The work that the scan charges for each link of a long key, in addition to reading it."""
+        self.tree: Tree | None = None
+        """The tree that a long-running scan reads, or None for the newest. Commits copy what they change."""
 
 
 Extent = tuple[int, int]

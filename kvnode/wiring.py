@@ -336,6 +336,7 @@ def build_peers(
         lambda peer: peer in liveness.failed_nodes(),
         storage.space,
         core.tracer,
+        storage.prefetcher,
     )
     make_client = partial(
         PeerClient,

@@ -85,6 +85,7 @@ class ShardSnapshot:
         self._position = DATA + prefix
         self._end = successor(self._position) or b""
         self._rows = table.view(self._position, self._end)
+        self._tree = table.newest_tree()
         self.missing = 0 if prefix else state.keys
         """The number of keys not read yet. If it is not 0 at the end, the store has lost rows."""
         self._staged = {
@@ -97,7 +98,9 @@ class ShardSnapshot:
     def next_rows(self, slices: int, size_bytes: int) -> Span:
         """Return the stored rows of the next slices, up to about `size_bytes`."""
         rows_max = slices * SLICE_ROWS
-        return Span(self._position, self._end, rows_max, rows_max + (size_bytes + SLICE_SIZE_BYTES >> 10))
+        span = Span(self._position, self._end, rows_max, rows_max + (size_bytes + SLICE_SIZE_BYTES >> 10))
+        span.tree = self._tree
+        return span
 
     def slices(self, commits: Iterable[CommittedTransaction]) -> Iterator[BackupChunk]:
         """Yield the keyspaces, and then the keys in order, with the transactions in `commits` applied.
@@ -116,7 +119,7 @@ class ShardSnapshot:
                 keys.append(key[1:])
                 versions.append(version)
             if count % SLICE_ROWS == 0 or size >= SLICE_SIZE_BYTES:
-                self._position = key
+                self._position = key + b"\0"
                 yield self._chunk(keys, versions)
                 keys = []
                 versions = []

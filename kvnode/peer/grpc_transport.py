@@ -5,6 +5,9 @@ data connection for the rest. Heartbeats and appends use long-lived streams, whi
 calls and preserve order. When a stream breaks, its outstanding requests fail and the next request reopens it.
 
 Calls on behalf of clients travel on relay streams (`peer.relay`), one on each connection.
+
+A snapshot has a connection of its own. It may take hours on a slow disk, where appends time out, and such a
+timeout closes the data connection.
 """
 
 from __future__ import annotations
@@ -257,10 +260,10 @@ class _Connection:
             self.streams[kind] = stream
         return stream
 
-    async def call(self, request: Any, timeout: Seconds) -> Any:
-        """Make a unary call. Raise the peer's error or `PeerUnreachable`."""
+    async def call(self, kind: type, request: Any, timeout: Seconds) -> Any:
+        """Make a call with a single response. Raise the peer's error or `PeerUnreachable`."""
         try:
-            return await self.methods[type(request)](request, timeout=timeout)
+            return await self.methods[kind](request, timeout=timeout)
         except grpc.RpcError as error:
             raise translate(self.peer, error) from None
         except asyncio.CancelledError:
@@ -336,6 +339,7 @@ class _Peer:
         self._loop = loop
         self.control = self._connect()
         self.data = self._connect()
+        self._snapshots: dict[_Connection, None] = {}
         self._closing = BackgroundTasks(loop)
         self._reconnecting = BackgroundTasks(loop)
 
@@ -345,6 +349,16 @@ class _Peer:
     def connection(self, kind: type) -> _Connection:
         """Return the connection for a request type."""
         return self.data if PEER_RPCS[kind].type == DATA else self.control
+
+    async def install_snapshot(self, requests: Any, timeout: Seconds) -> Any:
+        """Stream a snapshot on a new connection."""
+        connection = self._connect()
+        self._snapshots[connection] = None
+        try:
+            return await connection.call(replication_pb2.InstallSnapshotRequest, requests, timeout)
+        finally:
+            del self._snapshots[connection]
+            await connection.close("the snapshot has ended")
 
     def renew(self, connection: _Connection) -> None:
         """Replace a connection with a new one. Do nothing if it has been replaced already."""
@@ -394,7 +408,7 @@ class _Peer:
     async def close(self) -> None:
         """Close all connections."""
         await self._reconnecting.stop()
-        for connection in (self.control, self.data):
+        for connection in (self.control, self.data, *self._snapshots):
             await connection.close("this node is stopping")
         await self._closing.finish()
 
@@ -476,7 +490,7 @@ class GrpcTransport:
         if kind is members_pb2.JoinRequest and peer.connection(kind).is_backing_off:
             # Skip the reconnect backoff: an operator may have just started the peer and be waiting.
             peer.renew(peer.connection(kind))
-        return await peer.connection(kind).call(request, max(timeout, 0.001))
+        return await peer.connection(kind).call(kind, request, max(timeout, 0.001))
 
     def _peer(self, name: NodeName) -> _Peer:
         peer = self._peers.get(name)
@@ -501,15 +515,11 @@ class GrpcTransport:
     async def install_snapshot(
         self, to: NodeName, requests: AsyncIterable[replication_pb2.InstallSnapshotRequest], timeout: Seconds
     ) -> replication_pb2.InstallSnapshotResponse:
-        """Stream a snapshot on the data connection."""
-        try:
-            call = self._peer(to).data.methods[replication_pb2.InstallSnapshotRequest](
-                requests, timeout=timeout
-            )
-            response: replication_pb2.InstallSnapshotResponse = await call
-            return response
-        except grpc.RpcError as error:
-            raise translate(to, error) from None
+        """Stream a snapshot on a new connection."""
+        response: replication_pb2.InstallSnapshotResponse = await self._peer(to).install_snapshot(
+            requests, timeout
+        )
+        return response
 
     async def close(self) -> None:
         """Close the connections to all peers."""

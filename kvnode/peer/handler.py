@@ -115,6 +115,8 @@ class PeerHandler(Subsystem):
             if answer is not None:
                 response = answer
                 break
+        if not sender:  # The response would have no addressee.
+            raise Unavailable("the snapshot ended before its first chunk")
         self._headers.add_header(sender, response)
         return response
 

@@ -15,7 +15,7 @@ with no entry in between: the log outran the first one, and would outrun every f
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -35,6 +35,7 @@ from kvnode.protocol.raft import leader
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import Flusher
 from kvnode.runtime.pacer import Pacer
+from kvnode.runtime.prefetch import Prefetcher, ScanPrefetch
 from kvnode.runtime.space import Space
 from kvnode.runtime.sweeper import Sweeper
 from kvnode.runtime.tasks import BackgroundTasks
@@ -100,6 +101,7 @@ class Snapshots:
     has_failed: Callable[[NodeName], bool]
     space: Space
     tracer: BackgroundTracer
+    prefetcher: Prefetcher
 
     def __post_init__(self) -> None:
         # The numbers of snapshots since the node started, by outcome.
@@ -171,11 +173,12 @@ class Snapshots:
                     # The lock excludes flushes, so the rows and their log position are from one transaction.
                     rows = stack.enter_context(self.store.snapshot(shard))
                     header = StateMachine.position(self.store.get(shard, META))
+                    prefetch = ScanPrefetch(self.prefetcher, shard, self.store.newest_tree())
                 index = header.index
                 leader.on_snapshot_started(replica.raft, to, index)
                 rows = stack.enter_context(self.progress.track(to, replica, rows))
-                requests = self._requests(replica, term, header, rows)
-                response = await self._deliver(to, requests, is_urgent=is_urgent)
+                chunks = self._chunks(rows, prefetch, is_urgent)
+                response = await self._deliver(to, self._requests(replica, term, header, chunks))
             if success := response.success:
                 self._delivered_index[to, shard] = index
             self.sent += success
@@ -195,11 +198,7 @@ class Snapshots:
                 self.driver.wake(shard)
 
     async def _deliver(
-        self,
-        to: NodeName,
-        requests: Iterator[replication_pb2.InstallSnapshotRequest],
-        *,
-        is_urgent: bool = False,
+        self, to: NodeName, requests: AsyncIterator[replication_pb2.InstallSnapshotRequest]
     ) -> replication_pb2.InstallSnapshotResponse:
         """Stream the chunks and return the response. Raise `PeerUnreachable` if the transfer stalls."""
         now = self.driver.loop.time
@@ -210,7 +209,7 @@ class Snapshots:
             nonlocal progress_at, is_sent
             # The stream then ends before its last chunk, so the peer installs nothing.
             with suppress(CorruptRow):
-                async for request in self.pacer.on_loop(requests, is_urgent=is_urgent):
+                async for request in requests:
                     progress_at = now()
                     is_sent = request.done
                     yield request
@@ -229,14 +228,25 @@ class Snapshots:
             sending.cancel()
             del sending  # Break the reference cycle from the task's exception to this frame.
 
-    def _requests(
-        self, replica: Replica, term: Term, header: Position, rows: Iterable[tuple[bytes, bytes]]
-    ) -> Iterator[replication_pb2.InstallSnapshotRequest]:
+    async def _chunks(
+        self, rows: Iterable[Row], prefetch: ScanPrefetch, is_urgent: bool
+    ) -> AsyncIterator[bytes]:
+        """Read the chunks on the event loop, each after its pages have been loaded (ADR 33)."""
+        shared = prefetch.follow(row for row in rows if not row[0].startswith(LOCAL))
+        await prefetch.before_step()
+        async for data in self.pacer.on_loop(
+            encode_chunks(shared, limits.SNAPSHOT_CHUNK_SIZE_BYTES), is_urgent=is_urgent
+        ):
+            yield data
+            await prefetch.before_step()
+
+    async def _requests(
+        self, replica: Replica, term: Term, header: Position, chunks: AsyncIterator[bytes]
+    ) -> AsyncIterator[replication_pb2.InstallSnapshotRequest]:
         """Yield the chunks while the replica leads in `term`, so a deposed leader never uses a later term."""
-        shared = (row for row in rows if not row[0].startswith(LOCAL))
         offset = 0
         previous = None
-        for data in encode_chunks(shared, limits.SNAPSHOT_CHUNK_SIZE_BYTES):
+        async for data in chunks:
             if not (replica.is_leader and replica.raft.term == term):
                 return
             if previous is not None:

@@ -92,7 +92,9 @@ def rows_of_page(
     share = ((request.limit or limits.RANGE_LIMIT_DEFAULT) + shards - 1) // shards
     # A shard's share rarely exceeds its mean by three standard deviations.
     rows_max = share + (0 if shards == 1 else 3 * math.isqrt(share) + 1)
-    work_max = 2 * ((limits.RANGE_RESPONSE_SIZE_BYTES_MAX >> 10) // shards + rows_max)
+    # A page without values still reads them, to verify the rows.
+    page_work = limits.STEP_WORK_MAX if request.keys_only else limits.RANGE_RESPONSE_SIZE_BYTES_MAX >> 10
+    work_max = 2 * (page_work // shards + rows_max)
     return {replica.shard: [data_span(start, end, rows_max, work_max, request.reverse)] for replica in local}
 
 

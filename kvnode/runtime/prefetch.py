@@ -13,7 +13,7 @@ import asyncio
 import contextvars
 import math
 from collections import OrderedDict, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -29,8 +29,8 @@ from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import DATA, RowSet
 from kvnode.shard.row_spans import depends_on_state, rows_of
 from kvnode.storage.memtable import Table
-from kvnode.storage.store import Store
-from kvnode.types import Extent, Index, Seconds, Shard, Span, Term
+from kvnode.storage.store import Row, Store
+from kvnode.types import Extent, Index, Seconds, Shard, Span, Term, Tree
 
 JOBS_MAX: Final = 8
 """The jobs in flight. A WAL write queues behind no more reads than theirs."""
@@ -46,6 +46,8 @@ COLD_FOR: Final[Seconds] = 10.0
 """Rows are probed for this long after a sample has found `COLD_SHARE` of its pages uncached."""
 LOOKAHEAD_ENTRIES: Final = 256
 LOOKAHEAD_ROWS: Final = 512
+SCAN_WORK_MIN: Final = 256
+"""The least that a scan loads at once. Much more would stall a transfer on a slow disk."""
 
 
 class Prefetcher:
@@ -262,6 +264,39 @@ class Prefetch:
             self.pages.extend(pages)
             self._prefetcher.enqueue(self)
         return len(pages) > 0
+
+
+class ScanPrefetch:
+    """Loads the rows ahead of a scan of a whole shard, which reads one version of the store in steps."""
+
+    def __init__(self, prefetcher: Prefetcher, shard: Shard, tree: Tree) -> None:
+        self._prefetcher = prefetcher
+        self._shard = shard
+        self._tree = tree
+        self._last = b""
+        self._step_work = 0
+        self._loaded_work = 0
+        """The work of the rows after `_last` that have been loaded."""
+
+    def follow(self, rows: Iterable[Row]) -> Iterator[Row]:
+        """Yield the rows of the scan, and record its position."""
+        for row in rows:
+            self._last = row[0]
+            self._step_work += 1 + (len(row[1]) >> 10)
+            yield row
+
+    def before_step(self) -> asyncio.Future[None]:
+        """Return a future that completes when the next step, at twice the last one's size, is loaded."""
+        step_work = self._step_work
+        self._step_work = 0
+        self._loaded_work -= step_work
+        if self._loaded_work > 2 * step_work:
+            return self._prefetcher.load({})
+        work = max(SCAN_WORK_MIN, 4 * step_work)
+        self._loaded_work = work
+        span = Span(self._last + b"\0", b"\xff", work, work)
+        span.tree = self._tree
+        return self._prefetcher.load({self._shard: [span]})
 
 
 class _Lookahead:

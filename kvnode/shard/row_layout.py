@@ -49,6 +49,8 @@ KEYSPACE: Final = b"j"
 CHANGE: Final = b"u"
 ALLOWANCE: Final = b"b"
 _AFTER_DATA: Final = b"e"
+_COUNTED_LINK_WORK: Final = 24
+"""A count charges about this much for a link of a long key, so one step reads only a few such keys."""
 
 RowSet = list[bytes | Span]
 """The keys and the spans of rows that are about to be read."""
@@ -70,4 +72,7 @@ def counted_rows(start: bytes, end: bytes | None, budget: int) -> RowSet:
     """Return the rows of one step of `StateMachine.count`, which reads many keys or fewer whole rows."""
     keys = data_span(start, end, budget, budget)
     keys.keys_only = True
-    return [keys, data_span(start, end, budget // 3, budget)]
+    rows = data_span(start, end, budget // 3, budget)
+    keys.link_work = _COUNTED_LINK_WORK
+    rows.link_work = _COUNTED_LINK_WORK
+    return [keys, rows]

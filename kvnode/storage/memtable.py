@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvnode.invariant import invariant
 from kvnode.storage.long_keys import LONG_KEY_FACTOR, LONG_KEY_SIZE_BYTES_MIN
-from kvnode.types import Shard
+from kvnode.types import Shard, Tree
 
 if TYPE_CHECKING:
     from kvnode.storage.store import Store
@@ -200,6 +200,10 @@ class Table:
         """
         changes = {**(self._frozen or {}), **self._memory}
         return _iterate_view(changes, self._store.scan(self._shard, start, end), start, end)
+
+    def newest_tree(self) -> Tree:
+        """Return the `Span.tree` for a view that has just been taken."""
+        return self._store.newest_tree()
 
     def freeze(self) -> Mapping[bytes, bytes | None]:
         """Start a flush: freeze the active memtable and return it. A value of None is a tombstone.

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from kvcommon import portable
 from kvnode.storage.long_keys import LINK_SIZE_BYTES, child_of, end_of
-from kvnode.types import Extent, Span
+from kvnode.types import Extent, Span, Tree
 
 SAMPLED_PAGES: Final = 32
 MISSING_SIZE_BYTES_MAX: Final = 32 * 1024 * 1024
@@ -75,6 +75,11 @@ class PageCache:
         self.root = meta[3] if self.depth else 0
         self.last_page = meta[4]
 
+    def newest_tree(self) -> Tree:
+        """Return the tree of a read transaction that has just begun."""
+        self.refresh()
+        return id(self), self.root, self.depth
+
     def sample(self, file_bytes_min: int) -> float:
         """Return the share of a few pages that is not cached, or 0 if the file is small.
 
@@ -125,6 +130,8 @@ class Probe:
     def __init__(self, cache: PageCache, work_max: int) -> None:
         cache.refresh()
         self._cache = cache
+        self._root = cache.root
+        self._depth = cache.depth
         self.missing: list[Extent] = []
         self.work = 0
         """The work of reading the rows that were found, in the units of `Span.work_max`."""
@@ -133,6 +140,7 @@ class Probe:
         self._rows_left = 0
         self._span_work_max = 0
         self._keys_only = False
+        self._link_work = 0
         self._rows_per_leaf = 0
         """The rows of the last leaf that was seen, which stand for those of missing leaves."""
 
@@ -140,7 +148,7 @@ class Probe:
         """Add the pages of the row with this LMDB key."""
         self._begin(1, self._work_max, False)
         try:
-            for number in self._leaves(self._cache.root, self._cache.depth, key, key, False):
+            for number in self._leaves(self._root, self._depth, key, key, False):
                 leaf = self._page(number)
                 if leaf is None:
                     return
@@ -155,6 +163,11 @@ class Probe:
     def span(self, root: bytes, span: Span) -> None:
         """Add the pages of a span of the shard whose LMDB keys start with `root`."""
         self._begin(span.rows_max, span.work_max, span.keys_only)
+        self._link_work = span.link_work
+        if span.tree is not None:
+            file, self._root, self._depth = span.tree
+            if file != id(self._cache) or not self._cache.depth:  # The file has been replaced or closed.
+                return
         try:
             self._scan(root, root + span.start, root + span.end, span.reverse)
         except (IndexError, RecursionError):
@@ -179,7 +192,7 @@ class Probe:
         cut_first = first[:LINK_SIZE_BYTES]
         is_first = True
         ends_at_edge = False
-        for number in self._leaves(self._cache.root, self._cache.depth, cut_first, limit, reverse):
+        for number in self._leaves(self._root, self._depth, cut_first, limit, reverse):
             leaf = self._page(number)
             ends_at_edge = False
             if leaf is None:
@@ -194,9 +207,12 @@ class Probe:
                 ends_at_edge = low == 0 if reverse else high == count
                 slots = range(max(low - 1, 0), min(high + 1, count))
                 for slot in reversed(slots) if reverse else slots:
-                    self._value(leaf, slot)
-                    if len(node) and low <= slot < high and _key_size(leaf, slot) == LINK_SIZE_BYTES:
-                        self._child(node, _key(leaf, slot), first, limit, reverse)
+                    if low <= slot < high:
+                        self._value(leaf, slot)
+                        if len(node) and _key_size(leaf, slot) == LINK_SIZE_BYTES:
+                            self._child(node, _key(leaf, slot), first, limit, reverse)
+                    else:
+                        self._neighboring_value(leaf, slot)
                     if self._is_spent:
                         return
             is_first = False
@@ -215,17 +231,18 @@ class Probe:
         end = child + limit[LINK_SIZE_BYTES:] if limit.startswith(link) else end_of(child)
         self._rows_left += 3  # The link and the child's neighbors are not rows of the span.
         self._scan(child, start, end, reverse)
+        self.work += self._link_work
 
     def _neighbor(self, key: bytes, is_before: bool) -> None:
         """Visit the nearest row of the leaf before or after the one that `key` leads to."""
         first = b"" if is_before else key
         last = key if is_before else _LAST_KEY
         is_own_leaf = True
-        for number in self._leaves(self._cache.root, self._cache.depth, first, last, is_before):
+        for number in self._leaves(self._root, self._depth, first, last, is_before):
             if not is_own_leaf:
                 leaf = self._page(number)
                 if leaf is not None:
-                    self._value(leaf, _count(leaf) - 1 if is_before else 0)
+                    self._neighboring_value(leaf, _count(leaf) - 1 if is_before else 0)
                 return
             is_own_leaf = False
 
@@ -249,6 +266,12 @@ class Probe:
             yield from self._leaves(child, depth - 1, first, last, reverse)
             if self._is_spent:
                 return
+
+    def _neighboring_value(self, leaf: bytes, slot: int) -> None:
+        """Visit a row next to the span. A large one must not use up the work for the span's own rows."""
+        before = self.work
+        self._value(leaf, slot)
+        self._span_work_max = min(self._span_work_max + self.work - before, self._work_max)
 
     def _value(self, leaf: bytes, slot: int) -> None:
         self._rows_left -= 1

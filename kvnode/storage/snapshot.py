@@ -27,6 +27,9 @@ def encode_chunks(rows: Iterable[tuple[bytes, bytes]], chunk_size_bytes: int) ->
         write_i32_le(out, len(value))
         out.write(key)
         out.write(value)
+        if len(out) >= chunk_size_bytes:  # The sender may have to load the next row first.
+            yield out.getvalue()
+            out.truncate(0)
     if len(out):
         yield out.getvalue()
 

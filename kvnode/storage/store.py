@@ -42,7 +42,7 @@ from kvnode.storage.read_ahead import ReadAhead
 from kvnode.storage.store_copy import CopyFailed, Pace, StoreCopy, remove_copies, used_bytes
 from kvnode.storage.store_reader import StoreReader, is_empty, local_root, seek, shard_of
 from kvnode.storage.write_back import DATA_NAME, NO_SPACE, Start, WriteBack, undo_interrupted_commit
-from kvnode.types import LOCAL_PREFIX, META_KEY, Extent, Shard, Span
+from kvnode.types import LOCAL_PREFIX, META_KEY, Extent, Shard, Span, Tree
 
 CHUNK_ROWS = 64
 """The number of rows written or deleted per batch, which takes up to half a millisecond."""
@@ -129,6 +129,9 @@ class Store(Protocol):
         This never waits for the disk, so it may find more pages once these are loaded. It stops at
         `work_max`.
         """
+
+    def newest_tree(self) -> Tree:
+        """Return the `Span.tree` for a snapshot or a scan that has just begun."""
 
     def commit(self, rows: Mapping[Shard, Iterable[tuple[bytes, bytes | None]]]) -> None:
         """Write rows in one atomic, synced transaction. A value of None deletes the key.
@@ -337,6 +340,9 @@ class LmdbStore:
 
     def missing_pages(self, shard: Shard, rows: bytes | Span, work_max: int) -> tuple[list[Extent], int]:
         return self._reader.missing_pages(self._page_cache, shard, rows, work_max)
+
+    def newest_tree(self) -> Tree:
+        return self._page_cache.newest_tree()
 
     def request(self, pages: list[Extent]) -> bool:
         """Implement `Pages.request`. The kernel may cut a large background read short."""

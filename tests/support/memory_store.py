@@ -15,7 +15,7 @@ from kvnode.errors import CorruptRow
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.store import StoreUsage
 from kvnode.storage.store_copy import Pace
-from kvnode.types import LOCAL_PREFIX, Extent, Shard, Span
+from kvnode.types import LOCAL_PREFIX, Extent, Shard, Span, Tree
 
 
 class _CorruptValue(bytes):
@@ -79,6 +79,9 @@ class MemoryStore:
         found = _scan(stored.values, stored.ordered(), span.start, span.end, span.reverse)
         keys = [key for key, _ in islice(found, min(span.rows_max + 1, span.work_max, work_max))]
         return [(self._uncached[shard, key], 1) for key in keys if (shard, key) in self._uncached], len(keys)
+
+    def newest_tree(self) -> Tree:
+        return 0, 0, 0
 
     def load(self, pages: list[Extent]) -> None:
         for page, _ in pages:

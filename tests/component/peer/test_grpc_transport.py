@@ -19,7 +19,7 @@ from kvapi.v1 import failure_detection_pb2_grpc as fd_grpc
 from kvapi.v1 import kv_pb2, kv_pb2_grpc, members_pb2, replication_pb2, replication_pb2_grpc
 from kvclient.errors import KvError, Unavailable
 from kvcommon.transport import TRANSPORTS
-from kvnode.codec.messages import HeartbeatRequest
+from kvnode.codec.messages import AppendRequest, HeartbeatRequest
 from kvnode.errors import NotLeader
 from kvnode.grpc_status import abort
 from kvnode.peer.grpc_transport import GrpcTransport
@@ -57,6 +57,12 @@ class Peer(
                 await abort(context, NotLeader("not me", leader="n3"))
             if not self.is_silent:
                 yield fd.HeartbeatResponse(round=request.round)
+
+    async def Append(
+        self, requests: AsyncIterator[replication_pb2.AppendRequest], context: Any
+    ) -> AsyncIterator[replication_pb2.AppendResponse]:
+        await asyncio.Event().wait()
+        yield replication_pb2.AppendResponse()
 
     async def InstallSnapshot(
         self, requests: AsyncIterator[replication_pb2.InstallSnapshotRequest], context: Any
@@ -241,6 +247,19 @@ async def test_stream_timeout_closes_the_connection(pair: tuple[str, str]) -> No
         assert (caught.value.refused, caught.value.lost) == (False, True)
         remote.peer.is_silent = False
         assert (await transport.call("n2", HeartbeatRequest(round=2), 60)).round == 2
+
+
+async def test_stream_timeout_does_not_abort_a_snapshot(pair: tuple[str, str]) -> None:
+    """Appends to a follower with a slow disk time out now and then, so no long transfer would ever finish."""
+
+    async def parts() -> AsyncIterator[replication_pb2.InstallSnapshotRequest]:
+        for number in range(3):
+            yield replication_pb2.InstallSnapshotRequest(shard=number)
+            with pytest.raises(PeerUnreachable, match="did not respond"):
+                await transport.call("n2", AppendRequest(), 0.05)
+
+    async with running_peer(pair) as (_, transport):
+        assert (await transport.install_snapshot("n2", parts(), 60)).success
 
 
 async def test_cancelled_call_leaves_the_connection_usable(pair: tuple[str, str]) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable
+from collections.abc import AsyncIterable, AsyncIterator
 from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
@@ -67,12 +67,17 @@ def sender_to(peer: Peer) -> Snapshots:
         lambda to: to == "dead",
         nothing,
         nothing,
+        nothing,
     )
+
+
+def chunks() -> AsyncIterator[Request]:
+    return Pacer(float, int, 1).on_loop(CHUNKS)
 
 
 def deliver(peer: Peer) -> Any:
     """Send the three chunks to `peer`."""
-    return sender_to(peer)._deliver("n2", iter(CHUNKS))
+    return sender_to(peer)._deliver("n2", chunks())
 
 
 async def test_snapshot_of_a_removed_replica_is_not_sent() -> None:
@@ -108,7 +113,7 @@ async def test_receiver_may_wait_for_a_long_flush_unless_another_peer_is_queued(
     for key in [("n2", 0), ("n2", 1), (queued_peer, 2)]:
         sender._transfers[key] = asyncio.Event()
     with nullcontext() if queued_peer == "n2" else pytest.raises(PeerUnreachable, match="no progress"):
-        await sender._deliver("n2", iter(CHUNKS))
+        await sender._deliver("n2", chunks())
 
 
 @in_virtual_time
@@ -136,7 +141,7 @@ async def test_snapshots_to_a_failed_peer_yield_to_a_queued_snapshot() -> None:
 
     async def send(to: str, _: object) -> None:
         if to == "dead":
-            await sender._deliver(to, iter(CHUNKS))
+            await sender._deliver(to, chunks())
         sent.set()
 
     sender._send = send

@@ -116,6 +116,30 @@ def test_span_of_a_whole_shard_takes_few_rounds(evicted: Evict) -> None:
     assert disk_reads() == before
 
 
+def test_large_neighbor_does_not_use_up_the_work_of_a_span(evicted: Evict) -> None:
+    sizes = {name: len(value) for name, value in evicted().scan(1, key(0), key(200))}
+    for number in [number for number in range(2, 200, 2) if sizes[key(number - 2)] == 9_000]:
+        store = evicted()
+        load(store, Span(key(number), b"z", 1, 1))
+        before = disk_reads()
+        next(store.scan(1, key(number), b"z"))
+        assert disk_reads() == before, number
+
+
+def test_span_of_a_snapshot_covers_the_pages_that_later_commits_have_copied(evicted: Evict) -> None:
+    store = evicted()
+    rows = list(store.scan(1, b"", b"z"))
+    span = Span(b"", b"z", WORK_MAX, WORK_MAX)
+    store = evicted()
+    with store.snapshot(1) as old:
+        span.tree = store.newest_tree()
+        store.commit({1: [row for row in rows if len(row[1]) == 9_000]})
+        load(store, span)
+        before = disk_reads()
+        assert list(old) == rows
+        assert disk_reads() == before
+
+
 def test_count_needs_no_overflow_pages(evicted: Evict) -> None:
     keys_bytes = load(evicted(), Span(key(0), key(1_000), 1_000, WORK_MAX, keys_only=True))
     assert keys_bytes < load(evicted(), Span(key(0), key(1_000), 1_000, WORK_MAX)) / 2

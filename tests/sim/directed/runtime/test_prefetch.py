@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from kvapi.v1 import kv_pb2
+from kvapi.v1 import kv_pb2, replication_pb2
 from kvclient import AsyncClient, Get, Put
 from kvnode.shard.row_layout import CHANGE, DATA
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
@@ -135,6 +136,31 @@ async def test_keyspace_requests_read_no_uncached_rows_on_the_event_loop(
         lambda: etcd.call("DeleteRange", key=b"k1", range_end=b"k2"),
     ):
         await assert_rows_are_prefetched(cluster, work)
+
+
+@pytest.mark.parametrize("value_bytes", [1, 3_000, 60_000])
+def test_sender_of_a_snapshot_reads_no_uncached_rows_on_the_event_loop(value_bytes: int) -> None:
+    """A leader that waited for each page would be deposed, and its successor would begin again."""
+
+    async def receive(to: str, requests: Any, timeout: float) -> replication_pb2.InstallSnapshotResponse:
+        return replication_pb2.InstallSnapshotResponse(success=[each.done async for each in requests][-1])
+
+    @on_simulated_cluster()
+    async def check(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+        for key in KEYS:
+            await kv.put(key, bytes(value_bytes))
+        snapshots: Any = cluster.node("n1").peers.snapshots
+        snapshots.transport = SimpleNamespace(install_snapshot=receive)
+
+        async def send() -> None:
+            group = cluster.nodes["n1"].group
+            assert group is not None
+            await group.create_task(snapshots.send("n3", 0))
+            assert snapshots.sent == 1
+
+        await assert_rows_are_prefetched(cluster, send)
+
+    check()
 
 
 @on_simulated_cluster()
