@@ -114,5 +114,5 @@ class StatusHandlers:
             pending_eventual=replica.pending_writes.size,
             superseded=machine.superseded_total,
             keys=machine.keys,
-            lag={peer: raft.log.last_index - progress.match for peer, progress in raft.progress.items()},
+            lag={peer: raft.lag(peer) for peer in raft.progress},
         )

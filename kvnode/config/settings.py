@@ -402,7 +402,7 @@ class Storage(Section):
     """The size at which the memtable of all shards is flushed to the store.
 
     A larger memtable flushes less often and writes fewer bytes if keys are overwritten. It also needs more
-    memory, up to twice this size during a flush, and a longer replay after a crash.
+    memory, which `kvnode doctor` estimates, and a longer replay after a crash.
     """
     flush_interval_s: float = Field(default=30.0, gt=0, le=86_400)
     """The maximum time between flushes, if there is anything to flush."""

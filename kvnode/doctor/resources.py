@@ -19,6 +19,7 @@ from kvnode.config.settings import Config
 from kvnode.doctor.finding import Finding, format_size, ok, problem, skipped, warning
 from kvnode.doctor.target import Target
 from kvnode.routing.shard_map import make_shard_map
+from kvnode.runtime.flusher import unflushed_entries_bytes_max, unflushed_rows_bytes_max
 
 FILES = "open files"
 MEMORY = "memory"
@@ -82,12 +83,17 @@ def soft_limit(text: str) -> int:
 
 
 def memory_needed(config: Config) -> tuple[int, int]:
-    """Return the bytes that a node needs with full memtables, and with full log tails and queues as well."""
+    """Return the bytes that a node needs while its flushes fall behind, and with full log tails as well."""
     cluster = config.cluster
     placed = make_shard_map(cluster.addresses, cluster.shards, cluster.replication_factor).replicas
     shards = sum(config.node.name in replicas for replicas in placed)
-    least = PROCESS_SIZE_BYTES + 2 * config.storage.memtable_size_bytes
-    return least, least + shards * limits.LOG_TAIL_SIZE_BYTES_MAX + limits.PROPOSED_SIZE_BYTES_MAX
+    least = (
+        PROCESS_SIZE_BYTES
+        + limits.PROPOSED_SIZE_BYTES_MAX
+        + unflushed_entries_bytes_max(config.storage.memtable_size_bytes)
+        + unflushed_rows_bytes_max(config.storage.memtable_size_bytes)
+    )
+    return least, least + shards * limits.LOG_TAIL_SIZE_BYTES_MAX
 
 
 def check_memory(
@@ -111,9 +117,9 @@ def check_memory(
 def assess_memory(available: int, where: str, least: int, most: int) -> Finding:
     """Return the finding for the available memory."""
     what = f"{format_size(available)} available {where}"
-    advice = "Add memory, or lower storage.memtable_size_bytes and the number of shards on this node"
+    advice = "Add memory, or lower storage.memtable_size_bytes if it is above its default"
     if available < least:
-        found = f"{what}; with full memtables alone, the node needs {format_size(least)}"
+        found = f"{what}; under sustained writes, the node needs {format_size(least)}"
         return problem(MEMORY, found, advice)
     if available < most:
         found = f"{what}; with a lagging follower in every shard, the node grows to {format_size(most)}"

@@ -197,8 +197,8 @@ def collect_shards(driver: Driver, snapshots: Snapshots) -> Iterator[Sample]:
         staleness = replica.staleness(now)
         if staleness is not None:
             yield Sample(families.STALENESS, labels, staleness)
-        for peer, progress in raft.progress.items():
-            yield Sample(families.REPLICATION_LAG, (*labels, peer), raft.log.last_index - progress.match)
+        for peer in raft.progress:
+            yield Sample(families.REPLICATION_LAG, (*labels, peer), raft.lag(peer))
         yield Sample(families.SUPERSEDED, labels, machine.superseded_total)
         yield Sample(families.SHARD_KEYS, labels, machine.keys)
     yield Sample(families.SNAPSHOTS_SENT, ("ok",), snapshots.sent)

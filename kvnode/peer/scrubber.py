@@ -180,7 +180,7 @@ class Scrubber(Subsystem):
         self.driver.wake(shard)
         if await confirmed > replica.flushed:
             await asyncio.shield(self.flusher.flush())
-        await self.snapshots.send(to, shard)
+        await self.snapshots.send(to, shard, "the follower asked for a repair")
         return replication_pb2.RepairResponse()
 
 

@@ -6,7 +6,7 @@ counted in rows, whose number follows from the counters of the state machine.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -18,7 +18,11 @@ from kvnode.storage.store import Row
 from kvnode.types import NodeName, Seconds, Shard
 
 WAITING_AFTER: Seconds = 2.0
-"""A transfer that has sent no row for this long is waiting for its follower, for an unknown time."""
+"""A transfer that has sent no row for this long is waiting for its follower."""
+BUFFERED_BYTES = limits.SNAPSHOT_STEP_SIZE_BYTES
+"""The sent rows that a follower has probably not written yet. It takes a step at once, however slow it is."""
+ESTIMATE_AFTER: Seconds = 5.0
+"""The age at which a transfer's rate is meaningful. A busy follower begins by buffering a larger step."""
 
 
 @dataclass(eq=False)
@@ -42,29 +46,37 @@ class _Transfer:
             yield row
         self.is_sent = True
 
+    def _remaining_ms(self, elapsed: Seconds) -> int | None:
+        """Extrapolate from the rows that the follower has written, once it has written a whole step."""
+        written_bytes = self.size_bytes - BUFFERED_BYTES
+        has_rate = written_bytes >= BUFFERED_BYTES and elapsed >= ESTIMATE_AFTER
+        if not has_rate or self.is_sent or self.rows >= self.rows_estimated:
+            return None
+        total_bytes = self.size_bytes * self.rows_estimated / self.rows
+        return int(1000 * elapsed * (total_bytes - written_bytes) / written_bytes)
+
     def status(self, now: Seconds) -> cluster_pb2.SnapshotStatus:
-        elapsed_ms = int((now - self.began) * 1000)
-        rows_left = self.rows_estimated - self.rows
-        is_waiting = not self.is_sent and now - self.read_at >= WAITING_AFTER
-        can_estimate = self.rows > 0 and rows_left > 0 and not self.is_sent and not is_waiting
+        elapsed = now - self.began
         return cluster_pb2.SnapshotStatus(
             shard=self.shard,
             follower=self.to,
             sent_rows=self.rows,
             total_rows=self.rows if self.is_sent else max(self.rows_estimated, self.rows + 1),
             sent_bytes=self.size_bytes,
-            elapsed_ms=elapsed_ms,
-            remaining_ms=elapsed_ms * rows_left // self.rows if can_estimate else None,
+            elapsed_ms=int(elapsed * 1000),
+            remaining_ms=self._remaining_ms(elapsed),
             installing=self.is_sent,
-            waiting=is_waiting,
+            waiting=not self.is_sent and now - self.read_at >= WAITING_AFTER,
         )
 
 
 class SnapshotProgress:
     """The progress of the snapshots that this node is sending."""
 
-    def __init__(self, clock: Callable[[], Seconds]) -> None:
+    def __init__(self, clock: Callable[[], Seconds], requested: Collection[tuple[NodeName, Shard]]) -> None:
         self._clock = clock
+        self._requested = requested
+        """A live view of the follower and shard of each snapshot that is in flight or queued."""
         self._transfers: list[_Transfer] = []
 
     @contextmanager
@@ -79,8 +91,13 @@ class SnapshotProgress:
             self._transfers.remove(transfer)
 
     def statuses(self) -> list[cluster_pb2.SnapshotStatus]:
-        """Return the status of each snapshot in flight."""
-        return [transfer.status(self._clock()) for transfer in self._transfers]
+        """Return the status of each snapshot in flight, and then of each queued one."""
+        in_flight = {(transfer.to, transfer.shard) for transfer in self._transfers}
+        return [transfer.status(self._clock()) for transfer in self._transfers] + [
+            cluster_pb2.SnapshotStatus(shard=shard, follower=to, queued=True)
+            for to, shard in self._requested
+            if (to, shard) not in in_flight
+        ]
 
 
 def _estimate_rows(replica: Replica) -> int:

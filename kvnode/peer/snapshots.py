@@ -107,13 +107,13 @@ class Snapshots:
         self.not_sent = 0
         self.installed = 0
         self.not_installed = 0
-        self.progress = SnapshotProgress(self.driver.loop.time)
         self._incoming: dict[Shard, IncomingSnapshot] = {}
         """The transfer that owns each shard's inactive side. No other transfer may write to that side."""
         self._refusals: dict[Shard, _Refusal] = {}
         self._sending = asyncio.Semaphore(limits.SNAPSHOTS_SENT_AT_ONCE_MAX)
         self._transfers: dict[tuple[NodeName, Shard], asyncio.Event] = {}
         """The snapshots that are being sent or are waiting to be sent. Each event is set at the end."""
+        self.progress = SnapshotProgress(self.driver.loop.time, self._transfers.keys())
         self._logged_errors: dict[tuple[NodeName, Shard], str] = {}
         """The last delivery error that was logged for each peer and shard."""
         self._delivered_index: dict[tuple[NodeName, Shard], Index] = {}
@@ -128,8 +128,8 @@ class Snapshots:
             key: index for key, index in self._delivered_index.items() if key[0] in peers
         }
 
-    async def send(self, to: NodeName, shard: Shard) -> None:
-        """Send the peer a snapshot of the shard as of the last flush."""
+    async def send(self, to: NodeName, shard: Shard, reason: str = "") -> None:
+        """Send the peer a snapshot of the shard as of the last flush. Log `reason`, or else Raft's."""
         # A repair and Raft can both ask for one, and two transfers at once would abort each other.
         while (other := self._transfers.get((to, shard))) is not None:
             await other.wait()
@@ -138,7 +138,7 @@ class Snapshots:
             async with self._sending:
                 replica = self.replicas.get(shard)
                 if replica is not None:  # The replica may have been removed during the wait.
-                    await self._send(to, replica)
+                    await self._send(to, replica, reason)
         finally:
             self._transfers.pop((to, shard)).set()
 
@@ -154,7 +154,7 @@ class Snapshots:
         is_queued = len(self._transfers) > limits.SNAPSHOTS_SENT_AT_ONCE_MAX
         return is_queued and any(peer != to for peer, _ in self._transfers)
 
-    async def _send(self, to: NodeName, replica: Replica) -> None:
+    async def _send(self, to: NodeName, replica: Replica, reason: str) -> None:
         if not replica.is_leader:
             return
         shard = replica.shard
@@ -164,6 +164,9 @@ class Snapshots:
         began = self.driver.loop.time()
         progress = replica.raft.progress.get(to)
         is_urgent = progress is not None and progress.match == self._delivered_index.get((to, shard))
+        if (to, shard) not in self._logged_errors:  # Retries to a peer that is down would flood the log.
+            reason = reason or (progress.snapshot_reason if progress else "")
+            logger.info("snapshot started", shard=shard, to=to, reason=reason)
         try:
             self._abort_if_blocking_others(to)
             with ExitStack() as stack:

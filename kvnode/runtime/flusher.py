@@ -64,6 +64,16 @@ NO_REPLICA = 1 << 62
 Rows = list[Change]
 
 
+def unflushed_rows_bytes_max(memtable_size_bytes: int) -> int:
+    """Return the size below which the throttle keeps the unflushed rows, and at which applying pauses."""
+    return max(2 * memtable_size_bytes, PAUSE_SIZE_BYTES_MIN)
+
+
+def unflushed_entries_bytes_max(memtable_size_bytes: int) -> int:
+    """Return the size of the applied entries at which applying pauses. Half of it triggers a flush."""
+    return 2 * max(4 * memtable_size_bytes, PAUSE_SIZE_BYTES_MIN)
+
+
 class NodeState(Protocol):
     """The node's own state that each flush includes, implemented by `ClusterEventLog`."""
 
@@ -117,8 +127,8 @@ class Flusher(Subsystem):
         # Copy the tables, because the store thread calls this while the event loop may add a replica.
         return sum(table.size_bytes for table in list(self._tables.values()))
 
-    def _has_applied_entries(self, factor: int) -> bool:
-        """Return True if the applied entries that await a flush take `factor` times their share of memory.
+    def _has_applied_entries(self, share: float) -> bool:
+        """Return True if the applied entries that await a flush have reached `share` of their size limit.
 
         Overwrites do not enlarge a memtable, and a follower may receive gigabytes of them within seconds.
         """
@@ -127,7 +137,7 @@ class Flusher(Subsystem):
             for r in self._replicas.values()
             if r.machine.corruption is None and r.shard not in self.replaced
         )
-        return size_bytes >= factor * max(4 * self.memtable_size_bytes, PAUSE_SIZE_BYTES_MIN)
+        return size_bytes >= share * unflushed_entries_bytes_max(self.memtable_size_bytes)
 
     @property
     def is_full(self) -> bool:
@@ -147,7 +157,7 @@ class Flusher(Subsystem):
         logged_bytes = self._log.size_bytes - self._log_size_bytes
         if self.is_full or self._space.has_flush_failed or self._space.wants_flush(logged_bytes):
             return True
-        if self._has_applied_entries(1):
+        if self._has_applied_entries(0.5):
             return True
         age = self._driver.loop.time() - self._flushed_at
         if age >= SHORT_INTERVAL and (self._log.needs_truncation or self._space.is_log_pinned):
@@ -179,7 +189,7 @@ class Flusher(Subsystem):
 
     def _limit_writes(self) -> None:
         """Throttle writes while the flushes fall behind, and pause applying if that is not enough."""
-        pause_bytes = max(2 * self.memtable_size_bytes, PAUSE_SIZE_BYTES_MIN)
+        pause_bytes = unflushed_rows_bytes_max(self.memtable_size_bytes)
         throttle_bytes = (self.memtable_size_bytes + pause_bytes) // 2
         unflushed_bytes = sum(table.unflushed_bytes for table in self._tables.values())
         excess = (unflushed_bytes - throttle_bytes) / (pause_bytes - throttle_bytes)
@@ -187,8 +197,8 @@ class Flusher(Subsystem):
         can_flush = not self._space.has_flush_failed
         flush_bytes_per_s = self._committed_bytes / self._committing if self._committing and can_flush else 0
         self._driver.throttle.bytes_per_s = allowed_bytes_per_s(flush_bytes_per_s, excess)
-        self._is_near_pause = excess > 0 or self._has_applied_entries(1)
-        must_pause = self._memtable_bytes >= pause_bytes or self._has_applied_entries(2)
+        self._is_near_pause = excess > 0 or self._has_applied_entries(0.5)
+        must_pause = self._memtable_bytes >= pause_bytes or self._has_applied_entries(1.0)
         self._driver.pause_applying(must_pause and can_flush)
 
     async def _maybe_flush(self) -> None:

@@ -196,3 +196,22 @@ tests:
             value: 1
           - labels: '{alertname="KvnodeBackupTooOld"}'
             value: 1
+
+  - name: sustained write throttling, but not a burst or another stage
+    interval: 1m
+    input_series:
+      - series: kvnode_request_stage_duration_seconds_sum{instance="a", operation="put", stage="write_throttle"}
+        values: "0+600x20"
+      - series: kvnode_request_stage_duration_seconds_sum{instance="b", operation="put", stage="write_throttle"}
+        values: "0+600x2 1200x17"
+      - series: kvnode_request_stage_duration_seconds_sum{instance="b", operation="put", stage="wal_queue"}
+        values: "0+600x20"
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples: []
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - labels: '{alertname="KvnodeWritesThrottled", instance="a"}'
+            value: 1

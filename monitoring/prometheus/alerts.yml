@@ -116,9 +116,22 @@ groups:
           summary: "the p99 latency of strong writes is {{ $value | humanizeDuration }}"
           description: >-
             Run `kvctl latency` to find the slow stage and `kvctl trace explain` to analyze the slowest
-            requests. Common causes are a slow disk (KvnodeFsyncSlow), a busy event loop (KvnodeEventLoopLag)
-            and locks held by long transactions.
+            requests. Common causes are a slow disk (KvnodeFsyncSlow, KvnodeWritesThrottled), a busy event
+            loop (KvnodeEventLoopLag) and locks held by long transactions.
           runbook: docs/latency.md
+
+      # The seconds waited per second are the average number of writes that are waiting.
+      - alert: KvnodeWritesThrottled
+        expr: >-
+          sum by (instance) (rate(kvnode_request_stage_duration_seconds_sum{stage="write_throttle"}[5m])) > 0.5
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} throttles writes because its disk cannot keep up"
+          description: >-
+            The node accepts writes only as fast as it can flush them. Give its disk more operations per
+            second, or reduce the rate of writes.
+          runbook: docs/operations.md#writes-are-throttled
 
       - alert: KvnodeReadsSlow
         expr: >-

@@ -227,7 +227,7 @@ class StatusResponse(_message.Message):
     def __init__(self, node: _Optional[_Union[Member, _Mapping]] = ..., unreachable_peers: _Optional[_Mapping[str, str]] = ..., broken_links: _Optional[_Iterable[str]] = ..., version: _Optional[str] = ..., uptime_ms: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., log_size_bytes: _Optional[int] = ..., store_size_bytes: _Optional[int] = ..., free_bytes: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., out_of_space: bool = ..., transport: _Optional[str] = ..., certificate_expires_s: _Optional[int] = ..., damaged_shards: _Optional[_Iterable[int]] = ..., restoring: bool = ..., split_restore: _Optional[str] = ..., certificate_warning: _Optional[str] = ..., certificate_critical: bool = ..., store_used_bytes: _Optional[int] = ..., store_limit_bytes: _Optional[int] = ..., store_full: bool = ..., compaction: _Optional[_Union[CompactionStatus, _Mapping]] = ..., compiled: bool = ..., snapshots: _Optional[_Iterable[_Union[SnapshotStatus, _Mapping]]] = ...) -> None: ...
 
 class SnapshotStatus(_message.Message):
-    __slots__ = ("shard", "follower", "sent_rows", "total_rows", "sent_bytes", "elapsed_ms", "remaining_ms", "installing", "waiting")
+    __slots__ = ("shard", "follower", "sent_rows", "total_rows", "sent_bytes", "elapsed_ms", "remaining_ms", "installing", "waiting", "queued")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     FOLLOWER_FIELD_NUMBER: _ClassVar[int]
     SENT_ROWS_FIELD_NUMBER: _ClassVar[int]
@@ -237,6 +237,7 @@ class SnapshotStatus(_message.Message):
     REMAINING_MS_FIELD_NUMBER: _ClassVar[int]
     INSTALLING_FIELD_NUMBER: _ClassVar[int]
     WAITING_FIELD_NUMBER: _ClassVar[int]
+    QUEUED_FIELD_NUMBER: _ClassVar[int]
     shard: int
     follower: str
     sent_rows: int
@@ -246,7 +247,8 @@ class SnapshotStatus(_message.Message):
     remaining_ms: int
     installing: bool
     waiting: bool
-    def __init__(self, shard: _Optional[int] = ..., follower: _Optional[str] = ..., sent_rows: _Optional[int] = ..., total_rows: _Optional[int] = ..., sent_bytes: _Optional[int] = ..., elapsed_ms: _Optional[int] = ..., remaining_ms: _Optional[int] = ..., installing: bool = ..., waiting: bool = ...) -> None: ...
+    queued: bool
+    def __init__(self, shard: _Optional[int] = ..., follower: _Optional[str] = ..., sent_rows: _Optional[int] = ..., total_rows: _Optional[int] = ..., sent_bytes: _Optional[int] = ..., elapsed_ms: _Optional[int] = ..., remaining_ms: _Optional[int] = ..., installing: bool = ..., waiting: bool = ..., queued: bool = ...) -> None: ...
 
 class CompactRequest(_message.Message):
     __slots__ = ()

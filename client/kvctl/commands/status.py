@@ -109,20 +109,22 @@ def interpreted_notes(nodes: Nodes) -> list[str]:
 
 
 def snapshots_table(nodes: Nodes) -> Table:
-    """Return a table with one row per snapshot in flight."""
+    """Return a table with one row per snapshot that is in flight or queued."""
     rows: list[list[object]] = []
     for status in successes(nodes).values():
         for snapshot in status.snapshots:
+            names = [f"shard {snapshot.shard}", status.node.name, snapshot.follower]
+            if snapshot.queued:
+                rows.append([*names, "", "", "", "queued"])
+                continue
             left = "installing" if snapshot.installing else "unknown"
-            if snapshot.waiting:
-                left = f"waiting for {snapshot.follower}"
-            elif snapshot.HasField("remaining_ms"):
+            if snapshot.HasField("remaining_ms"):
                 left = duration_text(snapshot.remaining_ms / 1000)
+            elif snapshot.waiting:
+                left = f"waiting for {snapshot.follower}"
             rows.append(
                 [
-                    f"shard {snapshot.shard}",
-                    status.node.name,
-                    snapshot.follower,
+                    *names,
                     f"{100 * snapshot.sent_rows // max(1, snapshot.total_rows)}%",
                     size_text(snapshot.sent_bytes),
                     duration_text(snapshot.elapsed_ms / 1000),

@@ -219,6 +219,19 @@ class Raft:
         self._needed_after = lowest
         return lowest
 
+    def lag(self, peer: NodeName) -> int:
+        """Return the number of entries that a follower lacks, for reports. Safety must rely on `match`.
+
+        A new leader has no match for a voter until that voter accepts an append. It counts from the index
+        that its predecessor knew for the slowest replica, or from a lower one that a rejection has revealed.
+        Counting from the probe alone would report no lag for a voter that is down.
+        """
+        progress = self.progress[peer]
+        index = progress.match
+        if not index and peer in self.voters:
+            index = min(self._needed_after, progress.next - 1)
+        return self.log.last_index - index
+
     def replicates(self, peer: NodeName) -> bool:
         """Return True if the peer's log is known to match this leader's, so that appends can be pipelined."""
         progress = self.progress.get(peer)

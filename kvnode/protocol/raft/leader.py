@@ -219,7 +219,8 @@ def _window_for(r: Raft, peer: NodeName, progress: Progress, now: Seconds) -> Ra
     """Return the window from which to serve a follower whose next entry is compacted, or None to wait."""
     # An empty replica always gets a snapshot, because a restored shard's state does not follow from its log.
     if not r.settings.reads_wal or progress.next == 1:
-        _send_snapshot(r, peer, progress)
+        reason = "the follower has no known entries" if progress.next == 1 else "WAL retention is disabled"
+        _send_snapshot(r, peer, progress, reason)
         return None
     if now > progress.acked_at + r.settings.election_timeout_max:  # The peer is down.
         progress.window = None
@@ -251,7 +252,7 @@ def on_window_read(r: Raft, peer: NodeName, index: Index, window: RaftLog | None
     if progress.mode is Mode.SNAPSHOT:
         return
     if window is None and progress.next == index:
-        _send_snapshot(r, peer, progress)
+        _send_snapshot(r, peer, progress, "the retained WAL lacks entries that the follower needs")
         return
     if window is not None:
         progress.window = window
@@ -260,9 +261,10 @@ def on_window_read(r: Raft, peer: NodeName, index: Index, window: RaftLog | None
     r.append_wanted[peer] = None
 
 
-def _send_snapshot(r: Raft, peer: NodeName, progress: Progress) -> None:
+def _send_snapshot(r: Raft, peer: NodeName, progress: Progress, reason: str) -> None:
     """Replace the entries that the follower needs with a snapshot (chapter 5)."""
     progress.mode = Mode.SNAPSHOT
+    progress.snapshot_reason = reason
     progress.window = None
     progress.window_ends = []
     r.out_snapshot_to.append(peer)
@@ -297,13 +299,14 @@ def on_append_result(r: Raft, peer: NodeName, result: ShardAppendResult, now: Se
             _maybe_send_timeout_now(r, now)
             _maybe_send_commit_eagerly(r)
         if result.wants_snapshot and progress.mode is not Mode.SNAPSHOT:
-            _send_snapshot(r, peer, progress)
+            _send_snapshot(r, peer, progress, "the follower asked for one instead of entries")
         elif result.out_of_space:
             _probe_later(r, progress, now + SHORT_RETRY)
         elif progress.next <= r.log.last_index:
             r.append_wanted[peer] = None
     elif result.out_of_space and progress.window is not None:
-        _send_snapshot(r, peer, progress)  # It omits the keys that were deleted since, so it may fit.
+        # A snapshot omits the keys that were deleted since, so it may fit.
+        _send_snapshot(r, peer, progress, "the follower has no space for the entries")
     elif result.out_of_space:
         _probe_later(r, progress, now + r.settings.probe_retry)
     elif _needs_resend(progress, result.index):

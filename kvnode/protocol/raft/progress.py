@@ -35,6 +35,8 @@ class Progress:
     """In PROBE mode, the time at which to retry if there has been no response."""
     snapshot_index: Index | None = None
     """In SNAPSHOT mode, the last index of the snapshot in flight. The log keeps the entries after it."""
+    snapshot_reason: str = ""
+    """Why the follower last needed a snapshot, for the node's log."""
     window: RaftLog | None = None
     """Committed entries that were read from the WAL, because the log in memory no longer has them."""
     is_reading: bool = False

@@ -75,18 +75,22 @@ def test_status_shows_the_snapshots_in_flight(
         {"shard": 3, "total_rows": 101, **sent},
         {"shard": 4, "total_rows": 100, "installing": True, **sent},
         {"shard": 5, "total_rows": 400, "waiting": True, **sent},
+        {"shard": 6, "total_rows": 400, "waiting": True, "remaining_ms": 40_000, **sent},
+        {"shard": 7, "follower": "n3", "queued": True},
     ]
     answer = cluster_pb2.StatusResponse(node={"name": "n1"}, snapshots=snapshots)
     monkeypatch.setattr(Admin, "statuses", lambda self: {Member("n1", "host:7401"): answer})
-    assert [" ".join(line.split()) for line in run("status").out.splitlines()[-5:]] == [
+    assert [" ".join(line.split()) for line in run("status").out.splitlines()[-7:]] == [
         "SNAPSHOT FROM TO DONE SENT ELAPSED LEFT",
         "shard 2 n1 n3 25% 50.0 MiB 10.0 s 30.0 s",
         "shard 3 n1 n3 99% 50.0 MiB 10.0 s unknown",
         "shard 4 n1 n3 100% 50.0 MiB 10.0 s installing",
         "shard 5 n1 n3 25% 50.0 MiB 10.0 s waiting for n3",
+        "shard 6 n1 n3 25% 50.0 MiB 10.0 s 40.0 s",
+        "shard 7 n1 n3 queued",
     ]
     listed = run("status", "-o", "json").json["nodes"][0]["snapshots"]
-    assert [snapshot["remaining_ms"] for snapshot in listed] == [30_000, None, None, None]
+    assert [snapshot["remaining_ms"] for snapshot in listed] == [30_000, None, None, None, 40_000, None]
 
 
 def test_status_fits_80_columns_and_wide_has_the_rest() -> None:

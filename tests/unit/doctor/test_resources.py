@@ -76,12 +76,13 @@ def test_file_limit_falls_back_to_the_shell_if_the_process_is_unreadable(tmp_pat
 def test_memory_needed_depends_on_memtables_shards_and_queues() -> None:
     """With a lower replication factor, each node hosts fewer shards and needs less memory."""
     least, most = memory_needed(make_config())
-    assert (least, most) == ((128 + 32) * MIB, (128 + 32 + 8 * 16 + 64) * MIB)
+    assert (least, most) == (384 * MIB, 512 * MIB)
+    assert memory_needed(make_config(storage__memtable_size_bytes=str(64 * MIB)))[0] == (192 + 640) * MIB
     assert memory_needed(make_config(cluster__replication_factor="1"))[1] < most
 
 
 @pytest.mark.parametrize(
-    ("available", "severity"), [(100, Severity.PROBLEM), (200, Severity.WARNING), (400, Severity.OK)]
+    ("available", "severity"), [(355, Severity.PROBLEM), (400, Severity.WARNING), (512, Severity.OK)]
 )
 def test_available_memory_determines_severity(available: int, severity: Severity) -> None:
     """Less than the minimum is a problem, and less than the worst case is a warning."""
@@ -98,7 +99,7 @@ def test_cgroup_limit_caps_the_available_memory(tmp_path: Path) -> None:
     """The tightest limit among the process's cgroups applies, and the page cache counts as reclaimable."""
     for name, limit, used in (
         ("system.slice", "max", 0),
-        ("system.slice/kvnode@n1.service", str(150 * MIB), 50 * MIB),
+        ("system.slice/kvnode@n1.service", str(350 * MIB), 50 * MIB),
     ):
         group = tmp_path / "cgroup" / name
         group.mkdir(parents=True)
@@ -109,7 +110,7 @@ def test_cgroup_limit_caps_the_available_memory(tmp_path: Path) -> None:
         )
     proc = fake_proc(tmp_path / "proc", "17", group="0::/system.slice/kvnode@n1.service")
     (found,) = check_memory(make_target(tmp_path, pid=17), proc, tmp_path / "cgroup")
-    assert found.found.startswith("200 MiB available in control group /system.slice/kvnode@n1.service")
+    assert found.found.startswith("400 MiB available in control group /system.slice/kvnode@n1.service")
     assert found.severity == Severity.WARNING
 
 

@@ -134,7 +134,7 @@ async def test_snapshots_to_a_failed_peer_yield_to_a_queued_snapshot() -> None:
     sender: Any = sender_to(Peer(0, 0.0))
     sent = asyncio.Event()
 
-    async def send(to: str, _: object) -> None:
+    async def send(to: str, *_: object) -> None:
         if to == "dead":
             await sender._deliver(to, iter(CHUNKS))
         sent.set()

@@ -6,11 +6,13 @@ import asyncio
 
 import pytest
 
+from kvapi.v1 import cluster_pb2
 from kvclient import AsyncClient
 from kvnode.protocol.raft import leader
 from kvnode.runtime import flusher
 from kvnode.storage.disk import RETAINED_PREFIX
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.support.node_services import cluster_service
 
 MIB = 1 << 20
 VALUE = b"v" * 100_000
@@ -79,6 +81,21 @@ async def test_successor_of_a_crashed_leader_serves_the_follower(
     cluster.nodes["n1"].lose_power()
     assert await snapshots_to_catch_up(cluster) == 0
     assert cluster.node("n2").storage.catch_up.entries_read > 0
+
+
+@on_simulated_cluster()
+async def test_new_leader_reports_what_a_down_follower_has_missed(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await write(cluster, kv, 20)
+    last_index = cluster.node("n3").replicas[0].raft.log.last_index
+    cluster.nodes["n3"].kill()
+    await write(cluster, kv, 5)
+    await cluster.transfer(0, "n2")
+    await write(cluster, kv, 1)
+    status = await cluster_service(cluster.node("n2")).status.status(cluster_pb2.StatusRequest())
+    (shard,) = status.shards
+    assert dict(shard.lag) == {"n1": 0, "n3": shard.last_index - last_index}
 
 
 @on_simulated_cluster(shards=8)

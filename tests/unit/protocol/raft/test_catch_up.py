@@ -115,3 +115,14 @@ def test_snapshot_in_flight_counts_with_its_index_until_it_is_unnecessary() -> N
     assert raft.needed_after == 100
     raft.result("b", 101)
     assert raft.needed_after == 101
+
+
+def test_new_leader_counts_the_lag_from_the_inherited_index_until_the_follower_responds() -> None:
+    raft = DrivenRaft(term=3, offset=100, commit=100)
+    raft.on_heartbeat("b", ShardHeartbeat(term=3, needed_after=40), 100.0)
+    raft.role = Role.CANDIDATE
+    leader.become_leader(raft.core, 100.0)
+    assert (raft.core.lag("b"), raft.progress["b"].match) == (61, 0)
+    raft.result("b", 100, success=False, hint_index=0)  # The follower's log is empty.
+    raft.result("c", 100)
+    assert (raft.core.lag("b"), raft.core.lag("c")) == (101, 1)
