@@ -38,7 +38,7 @@ class Listener:
         self,
         loop: asyncio.AbstractEventLoop,
         sock: socket.socket,
-        factory: Callable[[], H2Protocol],
+        factory: Callable[[], asyncio.Protocol],
         credentials: ServerCredentials | None = None,
     ) -> None:
         """Start listening on `sock`, which must be bound and non-blocking.
@@ -147,7 +147,8 @@ class Listener:
         try:
             await self._loop.connect_accepted_socket(lambda: protocol, connection)
         except BaseException:
-            protocol.on_setup_failed()
+            if isinstance(protocol, H2Protocol):
+                protocol.on_setup_failed()
             raise
 
 
