@@ -404,6 +404,9 @@ class Simulation:
         self.faults.heal()
         client = SdkClient(world, "last watcher", self.loop.random("last watcher"))
         client.enter()
+        # The client's random endpoints may all belong to nodes that have been removed.
+        members = world.config.cluster.members
+        await client.reconnect([members[sim.name] for sim in world.nodes.values() if sim.belongs])
         until = self.loop.now + self.progress_bound
         while self.legacy is None and not world.violations:
             if self.loop.now > until:
