@@ -1,6 +1,7 @@
 """Tests connections whose setup is cancelled just after `connection_made`.
 
-uvloop then closes the socket without `connection_lost`, and the transport raises on every write.
+uvloop 0.24.0 then closes the socket without `connection_lost`, and the transport raises on every write
+(findings/uvloop_cancelled_setup.sh).
 """
 
 from __future__ import annotations
