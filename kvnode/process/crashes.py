@@ -44,13 +44,17 @@ class RunMarker:
 def crash_of(action: Callable[[], object]) -> str:
     """Run `action` in a child process, and return the name of the signal with which it crashed, or "".
 
-    Its result and its exceptions are discarded. The calling process must have no other threads.
+    Its result and its exceptions are discarded. The calling process must have no other threads. The check
+    only serves diagnosis, so it also returns "" if the child cannot be started or awaited.
     """
-    child = os.fork()
-    if not child:
-        try:
-            action()
-        finally:
-            os._exit(0)
-    number = -os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    try:
+        child = os.fork()
+        if not child:
+            try:
+                action()
+            finally:
+                os._exit(0)
+        number = -os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    except OSError:
+        return ""
     return signal.Signals(number).name if number in _CRASH_SIGNALS else ""

@@ -5,13 +5,14 @@ from __future__ import annotations
 import faulthandler
 import os
 import resource
+import signal
 from pathlib import Path
 
 import pytest
 from structlog.testing import capture_logs
 
 from kvnode.process import restore
-from kvnode.process.crashes import RunMarker
+from kvnode.process.crashes import RunMarker, crash_of
 from kvnode.process.exit_codes import UNUSABLE_DATA
 from kvnode.storage.directory import has_only_own_files
 
@@ -43,3 +44,13 @@ def test_salvage_names_the_directory_that_crashes_it(
     monkeypatch.setattr(restore, "_open_data_dir", open_data_dir)
     assert restore.salvage(["/n1", "/n2", "/n3"], "", {}) == UNUSABLE_DATA
     assert "reading /n2 crashed with SIGABRT" in capsys.readouterr().err
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_child_whose_status_is_unavailable_counts_as_no_crash() -> None:
+    """A process inherits an ignored SIGCHLD from its parent, and the kernel then discards the status."""
+    previous = signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    try:
+        assert not crash_of(int)
+    finally:
+        signal.signal(signal.SIGCHLD, previous)
