@@ -139,6 +139,7 @@ class Probe:
         self._missing_bytes = 0
         self._rows_left = 0
         self._span_work_max = 0
+        self._has_spare_row = False
         self._keys_only = False
         self._link_work = 0
         self._rows_per_leaf = 0
@@ -176,6 +177,7 @@ class Probe:
     def _begin(self, rows_max: int, work_max: int, keys_only: bool) -> None:
         self._rows_left = rows_max + 2
         self._span_work_max = min(self.work + work_max, self._work_max)
+        self._has_spare_row = True
         self._keys_only = keys_only
         self._rows_per_leaf = 0
 
@@ -209,6 +211,7 @@ class Probe:
                 for slot in reversed(slots) if reverse else slots:
                     if low <= slot < high:
                         self._value(leaf, slot)
+                        self._allow_spare_row()
                         if len(node) and _key_size(leaf, slot) == LINK_SIZE_BYTES:
                             self._child(node, _key(leaf, slot), first, limit, reverse)
                     else:
@@ -266,6 +269,12 @@ class Probe:
             yield from self._leaves(child, depth - 1, first, last, reverse)
             if self._is_spent:
                 return
+
+    def _allow_spare_row(self) -> None:
+        """Continue for one row after the work is used up, because a scan reads one ahead. It may be large."""
+        if self._has_spare_row and self.work > self._span_work_max:
+            self._has_spare_row = False
+            self._span_work_max = min(self.work, self._work_max)
 
     def _neighboring_value(self, leaf: bytes, slot: int) -> None:
         """Visit a row next to the span. A large one must not use up the work for the span's own rows."""

@@ -126,6 +126,17 @@ def test_large_neighbor_does_not_use_up_the_work_of_a_span(evicted: Evict) -> No
         assert disk_reads() == before, number
 
 
+def test_span_covers_the_row_after_the_one_that_uses_up_its_work(evicted: Evict) -> None:
+    """A page and a step of a count read that row to find out where the next one begins."""
+    sizes = {name: len(value) for name, value in evicted().scan(1, key(0), key(200))}
+    for number in [number for number in range(0, 198, 2) if sizes[key(number + 2)] == 9_000]:
+        store = evicted()
+        load(store, Span(key(number), b"z", 100, 0))
+        before = disk_reads()
+        list(islice(store.scan(1, key(number), b"z"), 2))
+        assert disk_reads() == before, number
+
+
 def test_span_of_a_snapshot_covers_the_pages_that_later_commits_have_copied(evicted: Evict) -> None:
     store = evicted()
     rows = list(store.scan(1, b"", b"z"))
