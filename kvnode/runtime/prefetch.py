@@ -26,7 +26,7 @@ from kvnode.runtime.waiters import resolve
 from kvnode.runtime.work_queue import WorkQueue
 from kvnode.shard.budget import WorkMeter
 from kvnode.shard.replica import Replica
-from kvnode.shard.row_layout import DATA, RowSet
+from kvnode.shard.row_layout import RowSet
 from kvnode.shard.row_spans import depends_on_state, rows_of
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import Row, Store
@@ -319,7 +319,7 @@ class _Lookahead:
         return self._prefetch.is_running
 
     def is_cached(self, key: bytes) -> bool:
-        return not self._prefetcher.probe({self._replica.shard: [DATA + key]})[0]
+        return not self._prefetcher.probe({self._replica.shard: [key]})[0]
 
     def advance(self) -> Index:
         replica = self._replica

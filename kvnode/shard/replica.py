@@ -42,6 +42,7 @@ from kvnode.shard.pending_rows import PendingWriteRows
 from kvnode.shard.placement import Table
 from kvnode.shard.proposals import PendingProposal, ProposalBytes, Proposals
 from kvnode.shard.ready import DurablePosition, Ready, Reply
+from kvnode.shard.row_layout import DATA
 from kvnode.shard.sequencer import Sequencer
 from kvnode.shard.space_budget import Room
 from kvnode.shard.staleness import StalenessTracker
@@ -72,7 +73,7 @@ class Lookahead(Protocol):
         """Start loading for the next entries. Return the last index that needs no more disk reads."""
 
     def is_cached(self, key: bytes) -> bool:
-        """Return True if the key's version can be read without waiting for the disk."""
+        """Return True if the row with this key can be read without waiting for the disk."""
 
 
 class Replica:
@@ -523,7 +524,11 @@ class Replica:
         for name, keyspace in self.machine.keyspaces.by_name.items():
             collect = KeyspaceCollectCommand(keyspace=name, limit=count_max, is_urgent=is_urgent)
             data = Command(hlc=now, keyspace_collect=collect).encode()
-            commands.extend([data] * keyspace.batches_to_collect(now, is_urgent))
+            oldest = keyspace.oldest_candidate(is_urgent)
+            if oldest is not None and self.lookahead is not None and not self.lookahead.is_cached(oldest):
+                commands.append(data)  # The entry's rows are loaded in the background, and it decides again.
+            else:
+                commands.extend([data] * keyspace.batches_to_collect(now, is_urgent))
         if commands:
             self._history_collected_at = leader.propose(self.raft, commands) + len(commands) - 1
         return bool(commands)
@@ -574,7 +579,7 @@ class Replica:
 
     def _work_of(self, write: Write) -> int:
         """Return the work of applying an eventual write. An uncached old value counts as the largest one."""
-        if self.lookahead is None or self.lookahead.is_cached(write.key):
+        if self.lookahead is None or self.lookahead.is_cached(DATA + write.key):
             return self.machine.work_of(write)
         return write_cost(write.key, len(write.value) + limits.VALUE_SIZE_BYTES_MAX, None)
 

@@ -273,10 +273,17 @@ class Keyspace:
             1 if is_urgent else 1 + min(COLLECT_BATCHES_MAX - 1, max(0, excess) // COLLECT_BATCH_SIZE_BYTES)
         )
 
+    def oldest_candidate(self, is_urgent: bool) -> bytes | None:
+        """Return the key of the row that `has_expendable` reads, or None if it reads none."""
+        info = self.info
+        if info.oldest_revision > self._last_expendable(is_urgent):
+            return None
+        return self._change_key(info.oldest_revision, info.oldest_ordinal)
+
     def has_expendable(self, now: Hlc, is_urgent: bool) -> bool:
         """Return True if `collect` has work to do."""
         info = self.info
-        if info.oldest_revision > self._last_expendable(is_urgent):
+        if self.oldest_candidate(is_urgent) is None:
             return False
         change = self.change(info.oldest_revision, info.oldest_ordinal)
         return change is None or is_urgent or self._is_expendable(change, now)

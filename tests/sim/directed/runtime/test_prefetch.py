@@ -37,9 +37,7 @@ async def assert_rows_are_prefetched(cluster: SimulatedCluster, work: Callable[[
     await work()
     await asyncio.sleep(0.5)
     for machine in cluster.nodes.values():
-        assert [key for key in machine.store.uncached_reads if key.startswith(DATA)] == []
-        # Once a second, the leader looks at the oldest change of each keyspace.
-        assert len([key for key in machine.store.uncached_reads if key.startswith(CHANGE)]) <= 1
+        assert [key for key in machine.store.uncached_reads if key.startswith((DATA, CHANGE))] == []
     assert loaded_bytes(cluster) > before
 
 
