@@ -14,8 +14,11 @@ from collections.abc import Callable
 
 from kvnode.types import Seconds
 
-LATE_BY: Seconds = 0.015
-"""A WAL sync is late if it takes this much longer than twice the usual one, and its transfer."""
+LATE_BY: Seconds = 0.035
+"""A WAL sync is late if it takes this much longer than twice the usual one, and its transfer.
+
+A busy CPU often delays a sync by up to 30 ms. Resting for that would halve the flush rate on a fast disk.
+"""
 TRANSFER_BYTES_PER_S = 50e6
 REST_RATIO_MAX = 6.0
 """Background work keeps at least a seventh of the time, because writes depend on the flushes."""
