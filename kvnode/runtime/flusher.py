@@ -244,6 +244,7 @@ class Flusher(Subsystem):
                 rows[shard] = list(tables[shard].freeze().items())
                 rows[shard].extend(replica.local_rows())
             rows[NODE_ROWS] = self._node.rows()
+            count = sum(map(len, rows.values()))
             # Keep only the text. The exception refers to this frame, and that cycle would retain the rows.
             failure: str | None = None
             for part in _split_transactions(rows, sizes, self.memtable_size_bytes // PARTS_MAX):
@@ -263,6 +264,7 @@ class Flusher(Subsystem):
                 if is_measured:
                     self._on_committed(sum(sizes.get(shard, 0) for shard in part), part_began)
                 for shard in part:
+                    rows[shard].clear()  # On a slow disk, the other shards may take a minute.
                     if shard in replicas:
                         tables[shard].thaw(flushed=True)
                         index = replicas[shard].flushed if shard in replaced else flushed[shard]
@@ -280,7 +282,7 @@ class Flusher(Subsystem):
             cut = await self._log_worker.submit(self._log.truncate, flushed, segment)
             self._log_size_bytes -= max(0, bytes_before - self._log.size_bytes)
             self._unpin_log()
-            logger.debug("flushed", rows=sum(len(part) for part in rows.values()), segments_cut=cut)
+            logger.debug("flushed", rows=count, segments_cut=cut)
             return True
 
     def _on_committed(self, size_bytes: int, began: Seconds) -> None:
