@@ -36,7 +36,7 @@ class Progress:
     snapshot_index: Index | None = None
     """In SNAPSHOT mode, the last index of the snapshot in flight. The log keeps the entries after it."""
     snapshot_reason: str = ""
-    """Why the follower last needed a snapshot, for the node's log."""
+    """The reason for the last snapshot that the follower needed, for the log of the node."""
     window: RaftLog | None = None
     """Committed entries that were read from the WAL, because the log in memory no longer has them."""
     is_reading: bool = False

@@ -281,6 +281,7 @@ async def test_failed_sync_of_a_step_is_fatal_although_its_rpc_was_cancelled(
     cluster.nodes["n3"].kill("the test")
 
 
+@pytest.mark.interpreted
 @on_simulated_cluster(shards=2)
 async def test_node_stops_if_it_cannot_load_the_state_of_an_installed_snapshot(
     cluster: SimulatedCluster, kv: AsyncClient
