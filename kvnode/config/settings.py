@@ -335,7 +335,7 @@ class Election(Section):
 class Replication(Section):
     """Raft log replication."""
 
-    entries_retained: int = Field(default=4096, ge=1, le=10_000_000)
+    entries_retained: int = Field(default=1024, ge=1, le=10_000_000)
     """The number of log entries that each shard keeps in memory after a flush, for lagging followers.
 
     A follower that lags further is served from the WAL on disk. This costs entries * entry size per shard.

@@ -27,6 +27,9 @@ ORDINAL_MAX: Final = (1 << ORDINAL_BITS) - 1
 """An ordinal that is higher than that of any event in an entry."""
 EVENT_OVERHEAD_BYTES: Final = 150
 """The approximate memory that an event needs in addition to its payload."""
+BLOCK_SIZE_BYTES_MIN: Final = 16 * 1024
+BLOCK_SIZE_BYTES_MAX: Final = 256 * 1024
+"""Consecutive events are joined into a block if their total size is within these bounds."""
 
 
 def position_after(place: Index, ordinal: int = ORDINAL_MAX) -> Position:
@@ -94,13 +97,20 @@ class EventBuffer:
     """The recent events of one replica. The node limits its size by calling `evict`.
 
     Events are stored packed, in parallel lists. Most are never read, and creating an object for each one
-    slows down every write.
+    slows down every write. The events of earlier entries share blocks, which come from the C heap. Python
+    keeps objects of up to 512 bytes in arenas of its own, so a buffer of single events would take its memory
+    twice once their size has crossed that line.
     """
 
     def __init__(self) -> None:
         self.positions: list[Position] = []  # After a restore, positions need more than 64 bits.
         self.keys: list[bytes] = []
-        self._packed: list[bytes] = []
+        self._blocks: list[bytes] = []
+        self._starts: list[int] = []
+        """The block of each event, and the event's offset in it. A new event is a block of its own."""
+        self._unjoined = 0
+        self._unjoined_bytes = 0
+        """The number and the packed size of the events at the end that `_join` has not seen."""
         self.floor: Index = 0
         self.size_bytes = 0
         self.source = Source(0)
@@ -123,12 +133,36 @@ class EventBuffer:
         self, place: Index, key: bytes, row: bytes, old: Version | None, lost: Superseded | None = None
     ) -> None:
         """Append the next event of the entry that is being applied."""
-        self._last = max(self._last, position_after(place, 0)) + 1
+        first = position_after(place, 0)
+        if self._last < first:
+            self._last = first
+            if self._unjoined_bytes >= BLOCK_SIZE_BYTES_MIN:
+                self._join()
+        self._last += 1
         packed = _pack(row, old, self.source, lost, self.now)
         self.positions.append(self._last)
         self.keys.append(key)
-        self._packed.append(packed)
+        self._blocks.append(packed)
+        self._starts.append(0)
+        self._unjoined += 1
+        self._unjoined_bytes += len(packed)
         self.size_bytes += EVENT_OVERHEAD_BYTES + len(key) + len(packed)
+
+    def _join(self) -> None:
+        """Move the newest events into one block. Their entries must have been applied completely."""
+        if self._unjoined_bytes <= BLOCK_SIZE_BYTES_MAX:
+            first = max(0, len(self._blocks) - self._unjoined)  # Some may have been dropped.
+            block = b"".join(self._blocks[first:])
+            start = 0
+            for at in range(first, len(self._blocks)):
+                self._starts[at] = start
+                start += len(self._blocks[at])
+                self._blocks[at] = block
+        self._unjoined = self._unjoined_bytes = 0
+
+    def _packed_bytes(self, at: int) -> int:
+        end = self._starts[at + 1] if at + 1 < len(self._starts) else 0
+        return (end or len(self._blocks[at])) - self._starts[at]
 
     def on_committed(self, vote: Index, first: int) -> None:
         """Record that the events from offset `first` on are those of the transaction that voted at `vote`."""
@@ -174,22 +208,23 @@ class EventBuffer:
             version = decode_version(event.row)
             version.revision -= later_writes[event.key]
             old = None if event.old is None else previous.get(event.key, event.old)
-            # The packed size does not change, so `size_bytes` stays correct.
-            self._packed[at] = _pack(row_of(version), old, event.source, None, event.at)
+            # The packed size does not change, and the events of the current entry are not joined yet.
+            self._blocks[at] = _pack(row_of(version), old, event.source, None, event.at)
             previous[event.key] = version
             revisions.append(version.revision)
         return revisions
 
     def event(self, at: int) -> Event:
         """Decode the event at the given offset in the buffer."""
-        packed = self._packed[at]
-        reader = Reader(packed, UNLIMITED)
+        block = self._blocks[at]
+        reader = Reader(block, UNLIMITED)
+        reader.at = self._starts[at]
         row = reader.blob()
         previous = decode_version(reader.blob()) if reader.boolean() else None
         source = Source(reader.uint64(), reader.text(), reader.text(), reader.blob())
         reason: Any = reader.uint64()
         lost = Superseded(reason, reader.uint64()) if reason else None
-        now = read_f64_le(packed, reader.at)
+        now = read_f64_le(block, reader.at)
         return Event(self.positions[at], self.keys[at], row, previous, source, lost, now)
 
     def reaches(self, position: Position) -> bool:
@@ -211,7 +246,7 @@ class EventBuffer:
             if place > self.floor and (freed >= size_bytes or place > up_to):
                 break
             self.floor = place
-            freed += EVENT_OVERHEAD_BYTES + len(self.keys[count]) + len(self._packed[count])
+            freed += EVENT_OVERHEAD_BYTES + len(self.keys[count]) + self._packed_bytes(count)
             count += 1
         self._drop(count)
         self.size_bytes -= freed
@@ -221,7 +256,7 @@ class EventBuffer:
         if count:
             commits = bisect_right(self._commit_ends, self.positions[count - 1])
             del self._commit_ends[:commits], self._commit_votes[:commits]
-        del self.positions[:count], self.keys[:count], self._packed[:count]
+        del self.positions[:count], self.keys[:count], self._blocks[:count], self._starts[:count]
 
 
 def _pack(

@@ -88,12 +88,15 @@ def test_long_keys_are_deleted_within_the_reserve(by_prefix: bool) -> None:
     ):
         with pytest.raises(NoSpace, match="is full"):
             kv.put_many({b"k" + os.urandom(4095): "" for _ in range(2000)}, timeout=120)
+        # The burst of puts may have filled both WAL segments for a moment, until a flush truncated them.
+        log = cluster.directory / "n1" / "log.jsonl"
+        logged_before_deletes = len(log.read_text())
         if by_prefix:
             kv.delete_prefix("k", timeout=120)
         else:
             kv.delete_many([item.key for item in kv.range(prefix="k", keys_only=True)], timeout=120)
         assert kv.count(prefix="k") == 0
-        assert "out of space" not in (cluster.directory / "n1" / "log.jsonl").read_text()
+        assert "out of space" not in log.read_text()[logged_before_deletes:]
 
 
 @pytest.mark.any_transport

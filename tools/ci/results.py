@@ -110,6 +110,6 @@ def _outcomes(suite: Element) -> Counter[str]:
 
 
 def _describe(group: Group, case: Element) -> str:
-    message = "".join(child.get("message", "") for child in case).partition("\n")[0]
+    message = " ".join("".join(child.get("message", "") for child in case).split())
     name = f"{case.get('classname')}::{case.get('name')}"
-    return f"{_outcome(case).upper()} in {group.name}: {name:.200}: {message:.200}"
+    return f"{_outcome(case).upper()} in {group.name}: {name:.200}: {message:.1000}"
