@@ -197,6 +197,10 @@ class LockClaims:
         shard_queue.give_up_place(me)
         return True
 
+    def has_claim(self, replica: Replica, me: Txn) -> bool:
+        """Return True if the transaction has a claim in this shard."""
+        return me in self.queue_of(replica).claims
+
     def release(self, replica: Replica, me: Txn) -> None:
         """Release the transaction's claim, because its prepare was applied or will not be proposed."""
         shard_queue = self.queues.get(replica.shard)

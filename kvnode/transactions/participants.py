@@ -41,6 +41,7 @@ from kvnode.shard.evaluate import ReadSet, locks_of
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_spans import rows_of, rows_of_part
 from kvnode.shard.transaction_requests import STEPS, Steps
+from kvnode.shard.transaction_table import Locked
 from kvnode.transactions.decisions import Decisions
 from kvnode.types import STRONG, NodeName, Seconds, Shard
 
@@ -213,6 +214,8 @@ class _Step(_ShardRequest):
     def on_result(self, replica: Replica, result: Any) -> None:
         """Pass a step's result to the handler, and start its next step."""
         assert self._steps is not None
+        if isinstance(result, Locked):  # With its claim, the prepare would repeat without waiting.
+            self.services.locks.claims.release(replica, self._txn)
         try:
             step = self._steps.send(result)
         except StopIteration as end:
@@ -243,8 +246,9 @@ class _Step(_ShardRequest):
         locks = self.services.locks
         txn = self._txn
         claims = locks.claims
-        claims.release(replica, txn)
-        if claims.try_claim(replica, wanted, txn):
+        # In the anchor, the coordinator has waited for the claim. If a younger waiter got it now, each of the
+        # two transactions would lock one shard, and the older one would have to wound the other.
+        if claims.has_claim(replica, txn) or claims.try_claim(replica, wanted, txn):
             self.on_result(replica, None)
         else:
             until_free = partial(locks.until_free, replica, wanted, self.context, txn, txn)

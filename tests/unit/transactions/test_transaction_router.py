@@ -130,6 +130,39 @@ async def test_conflicting_transactions_are_serialized(harness: TwoPhaseHarness)
     )
 
 
+@pytest.mark.parametrize("count", [2, 6])
+@simulated
+async def test_transactions_that_wait_for_the_anchor_commit_oldest_first_without_aborts(
+    harness: TwoPhaseHarness, count: int
+) -> None:
+    """The anchor's prepare must keep the coordinator's claim. Otherwise the next waiter would take it."""
+    a = harness.key(0)
+    b = harness.key(1)
+    await harness.lock(ONE, put(a))
+    tasks = []
+    for _ in range(count):
+        tasks.append(run_txn(harness, put(a), put(b), seconds=30.0))
+        await asyncio.sleep(0.002)
+    await harness.decide(ONE, commit=False)
+    revisions = [(await task).results[0].put.revision for task in tasks]
+    assert revisions == sorted(revisions)
+    await asyncio.sleep(0.5)
+    assert len(harness.replicas[1].machine.transactions.ended) == count
+
+
+@simulated
+async def test_prepare_that_finds_a_lock_despite_its_claim_waits_for_it(harness: TwoPhaseHarness) -> None:
+    """The other prepare has no claim, like one that an earlier leader has proposed."""
+    a = harness.key(0)
+    other = asyncio.ensure_future(harness.lock(ONE, put(a)))
+    task = run_txn(harness, put(a), put(harness.key(1)))
+    await other
+    await asyncio.sleep(0.02)
+    assert harness.local.locks.waiting(0) == 1
+    await harness.decide(ONE, commit=False)
+    assert (await task).succeeded
+
+
 @simulated
 async def test_transaction_that_cannot_prepare_in_time_leaves_no_locks(harness: TwoPhaseHarness) -> None:
     """An older transaction never releases its lock, so every attempt is aborted until the deadline."""
