@@ -2,6 +2,9 @@
 
 The node asks for the next events only when its client has taken the previous ones, and those count as an
 unread response until then. Each request is authorized and routed like any other read.
+
+Invariant 15: if a full pool discards that response, the watch asks for the same events again when its stream
+is served. The transport cannot discard it, because a stream that waits for room has no blocked output.
 """
 
 from __future__ import annotations
@@ -9,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Any
 
 from kvnode.codec.messages import EtcdResponseHeader, KeyspaceChanges, KeyspaceRequest
 from kvnode.errors import KeyspaceError, KvnodeError
@@ -24,7 +28,10 @@ class RemoteWatcher:
         self, session: Session, asked: KeyspaceChanges, header: EtcdResponseHeader, wake: Callable[[], None]
     ) -> None:
         """Start at `asked.start_revision`. The watcher keeps the term in the stream's `header` current."""
-        self._session = replace(session)  # A session counts only one response, and a stream has many watches.
+        assert session.sender is not None
+        self._sender = session.sender
+        # A session counts only one response, and a stream has many watches.
+        self._session = replace(session, sender=self)
         self._asked = asked
         self._header = header
         self._wake = wake
@@ -47,10 +54,10 @@ class RemoteWatcher:
             raise self._error
         batch = self._unread
         self._unread = None
+        self._is_read.set()
         if batch is None:
             return None
         self.revision = max(self.revision, batch.revision)
-        self._is_read.set()
         budget.left_us -= ENCODE_US * len(batch.changes)
         return batch if batch.changes else None
 
@@ -58,6 +65,29 @@ class RemoteWatcher:
         """Stop asking for changes."""
         self._task.cancel()
         self._session.release()
+
+    # ---- `response_memory.Sender` --------------------------------------------------------------------------
+
+    @property
+    def is_blocked(self) -> bool:
+        """True if events wait for the stream to take them."""
+        return self._unread is not None
+
+    @property
+    def connection_progress_bytes(self) -> int:
+        """The bytes that the stream's connection has sent so far."""
+        return self._sender.connection_progress_bytes
+
+    def discard_response(self) -> None:
+        """Free the waiting events. The watch is still due, so the stream calls `read` when it can send."""
+        self._unread = None
+        self._session.release()
+
+    def add_done_callback(self, callback: Callable[[Any], None]) -> None:
+        """Call `callback` when the stream has ended."""
+        self._sender.add_done_callback(callback)
+
+    # ---- polling -------------------------------------------------------------------------------------------
 
     async def _poll(self) -> None:
         try:

@@ -160,3 +160,28 @@ async def test_room_that_waiting_streams_are_granted_does_not_make_other_streams
     send_error("new")
     await cluster.until(lambda: len(served) == 101, within=1)
     assert served.index("new") < 50
+
+
+@on_simulated_cluster(nodes=4)
+async def test_events_for_waiting_streams_do_not_block_large_reads_and_are_not_lost(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The streams wait for room in the watches' pool, so the transport does not report them as blocked."""
+    monkeypatch.setattr(limits, "RESPONSES_SIZE_BYTES_MAX", 7 * len(VALUE))
+    etcd = await create(cluster, name := without_replica(cluster))
+    node = cluster.node(name)
+    streams = []
+    for etcd.address in MANY:
+        streams.append(await etcd.watch())
+    await asyncio.sleep(0.5)
+    unread = fill(node.serving.watches.responses, MANY)
+    etcd.address = "reader"
+    revision = await etcd.put(b"key", VALUE)
+    await cluster.until(lambda: node.kv.responses.total > len(MANY) * len(VALUE))
+    etcd.timeout = 5
+    assert (await etcd.list()).kvs[0].value == VALUE
+    for claim in unread:
+        claim.release()
+    last = await etcd.put(b"key")
+    for stream in streams:
+        assert await stream.revisions(last) == [revision, last]
