@@ -31,7 +31,9 @@ def _call_access(context: Context, method: str, **fields: Any) -> Any:
     request = getattr(access_pb2, f"{method}Request")(**fields)
     with context.admin() as admin:
         return admin.any(
-            lambda stub, wait_s: getattr(stub, method)(request, timeout=wait_s), access_pb2_grpc.AccessStub
+            lambda stub, wait_s: getattr(stub, method)(request, timeout=wait_s),
+            access_pb2_grpc.AccessStub,
+            is_change=method == "ChangeAccess",
         )[1]
 
 

@@ -13,8 +13,8 @@ import grpc
 
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc
 from kvcommon.errors import TLS_ADVICE
-from kvcommon.status import REFUSAL_S_MAX, never_connected
-from kvctl.cli.errors import UNREACHABLE_SEPARATOR, CliError, successes
+from kvcommon.status import REFUSAL_S_MAX, error_from, failure_of_rpc_error, never_connected
+from kvctl.cli.errors import UNREACHABLE_SEPARATOR, CliError, ExitCode, successes
 from kvctl.remote.channels import Channels
 from kvctl.remote.connection_errors import unreachable_error
 
@@ -57,14 +57,20 @@ class Admin(Channels):
         self,
         call: Callable[[cluster_pb2_grpc.ClusterStub, float], Response],
         stub: Any = cluster_pb2_grpc.ClusterStub,
+        *,
+        is_change: bool = False,
     ) -> tuple[str, Response]:
         """Try the endpoints in order, and return the address and response of the first that responds.
 
         `call` receives an instance of `stub` and a timeout in seconds. Unreachable nodes are skipped, and any
         other failure raises `CliError` immediately. If the connection attempts time out, they are repeated
         while there is time. That is safe for every request, because none has been sent.
+
+        With `is_change`, the error is OUTCOME_UNKNOWN if any attempt may have taken effect, because a node's
+        error describes only its own attempt.
         """
         failure: CliError | None = None
+        in_doubt_at = ""
         may_repeat = True
         while may_repeat:
             began = time.monotonic()
@@ -73,14 +79,19 @@ class Admin(Channels):
                     return address, call(stub(self.channel(address)), self._attempt_timeout_s(left))
                 except grpc.RpcError as error:
                     failure = self.failure_of(error, address)
+                    if is_change and _may_have_taken_effect(error, address):
+                        in_doubt_at = address
                     if failure.reason not in NODE_UNREACHABLE_REASONS:
-                        raise failure from None
+                        is_retry = in_doubt_at not in ("", address)
+                        raise (_outcome_unknown(failure, in_doubt_at) if is_retry else failure) from None
                     if never_connected(error.details() or "", address) and not error.trailing_metadata():
                         self.disconnect(address)
                     else:
                         may_repeat = False
             may_repeat &= REFUSAL_S_MAX <= time.monotonic() - began < self._remaining_s()
         assert failure is not None
+        if in_doubt_at:
+            raise _outcome_unknown(failure, in_doubt_at)
         _, _, cause = failure.message.partition(UNREACHABLE_SEPARATOR)
         if cause:
             raise unreachable_error(self.endpoints, cause, tls_advice=failure.metadata.get(TLS_ADVICE, ""))
@@ -153,7 +164,9 @@ class Admin(Channels):
         """Submit a membership change, which is given as one field of `ChangeMembersRequest`."""
         request = cluster_pb2.ChangeMembersRequest(**change)
         try:
-            return self.any(lambda stub, timeout_s: stub.ChangeMembers(request, timeout=timeout_s))[1]
+            return self.any(
+                lambda stub, timeout_s: stub.ChangeMembers(request, timeout=timeout_s), is_change=True
+            )[1]
         except CliError as error:
             if field := error.metadata.get("field"):  # The user has never seen the request's field names.
                 error.message = error.message.removeprefix(f"{field}: ")
@@ -166,6 +179,21 @@ class Admin(Channels):
         """Divide the remaining time among the remaining endpoints."""
         remaining = self._remaining_s()
         return min(remaining, max(ATTEMPT_TIMEOUT_S_MIN, remaining / endpoints_left))
+
+
+def _may_have_taken_effect(error: grpc.RpcError, address: str) -> bool:
+    failure = failure_of_rpc_error(error, address, None)
+    return not error_from(failure, is_write=True, key=None, node=address).definite
+
+
+def _outcome_unknown(last: CliError, address: str) -> CliError:
+    return CliError(
+        ExitCode.OUTCOME_UNKNOWN,
+        "OUTCOME_UNKNOWN",
+        f"the change was sent to {address}, and may or may not have taken effect; last error: {last.message}",
+        "check the current state before you repeat the command",
+        last.metadata,
+    )
 
 
 def _start_status(stub: cluster_pb2_grpc.ClusterStub, timeout_s: float) -> Any:

@@ -98,7 +98,9 @@ def _call(admin: Admin, method: str, request: pb.KeyspaceRequest) -> pb.Keyspace
     response: pb.KeyspaceResponse
     try:
         address, response = admin.any(
-            lambda stub, timeout_s: getattr(stub, method)(request, timeout=timeout_s), KeyspacesStub
+            lambda stub, timeout_s: getattr(stub, method)(request, timeout=timeout_s),
+            KeyspacesStub,
+            is_change=method == "ChangeKeyspace",
         )
     except CliError as error:
         if kind_of(error) == "missing":

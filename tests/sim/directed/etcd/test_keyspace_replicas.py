@@ -11,6 +11,7 @@ import pytest
 from kvapi.v1 import cluster_pb2
 from kvapi.v1 import etcd_pb2 as pb
 from kvclient import AsyncClient
+from kvnode import limits
 from kvnode.peer.scrubber import FIRST_SCRUB_AFTER
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.etcd.caller import (
@@ -298,6 +299,29 @@ async def test_write_executes_once_when_its_response_is_lost_with_the_leader(
     response = await write
     assert (response.header.revision, response.prev_kv.value) == (3, b"first")
     assert (await etcd.list()).header.revision == 3
+
+
+@on_simulated_cluster(nodes=4)
+async def test_rejected_retry_of_an_executed_write_is_reported_as_a_timeout(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Invariant 12: after "too many requests", the client would conclude that the write had no effect."""
+    etcd = await create(cluster, name := without_replica(cluster))
+    replicas = cluster.node(name).core.shard_map.replicas[shard_in(cluster)]
+    leader = next(each for each in replicas if cluster.node(each).replicas[shard_in(cluster)].is_leader)
+    write = asyncio.create_task(etcd.put(b"k"))
+    async with asyncio.timeout(1):
+        while keyspace_on(cluster, leader).info.revision < 2:
+            await asyncio.sleep(0.00001)
+    cluster.cut_off(leader)
+    await cluster.until(lambda: not cluster.node(name).kv.services.forwarder.in_flight)
+    with monkeypatch.context() as overload:
+        overload.setattr(limits, "FORWARDS_IN_FLIGHT_MAX", 0)
+        with pytest.raises(EtcdError, match="request timed out"):
+            await write
+        with pytest.raises(EtcdError, match="too many requests"):
+            await etcd.put(b"other")
+    assert [(item.key, item.version) for item in (await etcd.list()).kvs] == [(b"k", 1)]
 
 
 @on_simulated_cluster()
