@@ -145,6 +145,11 @@ Watch streams have a second limit of this size. See `runtime.response_memory`.
 """
 RESPONSE_SIZE_BYTES_FREE: Final = 32 * 1024
 """A response of at most this size is not counted, and never waits."""
+GRPCIO_CALLS_MAX = 4_096
+"""The open calls of a grpcio server, as a `SharedLimit`. One with an unread small response takes 85 KiB.
+
+As many rejections may be unsent. See `api.grpcio_limits`.
+"""
 
 ACKS_MAX: Final = 7
 """The highest `acks` of an eventual write, which is also the highest replication factor."""
@@ -282,6 +287,10 @@ WATCHES_RESERVED_PER_USER = 100
 """A user with fewer watches may exceed the two limits above by a tenth, so that one user cannot lock out
 others.
 """
+WATCH_REPLIES_MAX = 100_000
+"""The replies to requests that are queued on all watch streams of a node, because clients do not read."""
+WATCH_REPLIES_RESERVED_PER_STREAM = 64
+"""A stream with no more queued replies than this is not affected by `WATCH_REPLIES_MAX`."""
 WATCH_FILTERS_PER_PREFIX_MAX = 1_024
 """The distinct filters of a shard that share a key or the common prefix of their bounds.
 

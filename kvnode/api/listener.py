@@ -6,6 +6,7 @@ The transport for outgoing calls to peers is chosen in `kvcommon.transport`.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import grpc
@@ -14,6 +15,7 @@ import kvwire
 from kvcommon.addresses import as_target
 from kvnode import limits
 from kvnode.api.auth.interceptor import AuthInterceptor
+from kvnode.api.grpcio_limits import OpenCallLimiter
 from kvnode.api.validation.malformed import DecodingServer
 from kvnode.security.authenticator import Authenticator
 from kvnode.startup_errors import cannot_listen
@@ -26,6 +28,10 @@ SERVER_OPTIONS: Sequence[tuple[str, Any]] = (
     ("grpc.max_receive_message_length", limits.PEER_MESSAGE_SIZE_BYTES_MAX),
     ("grpc.max_send_message_length", limits.PEER_MESSAGE_SIZE_BYTES_MAX),
     ("grpc.so_reuseport", 0),
+    # This is kvwire's default. grpcio has no limit, so one connection could use up `limits.GRPCIO_CALLS_MAX`.
+    ("grpc.max_concurrent_streams", 1_024),
+    # Otherwise grpcio also counts ended calls that Python has not freed yet, and refuses correct clients.
+    ("grpc.http.overload_protection", 0),
     # Clients send a ping after half a second of silence.
     ("grpc.http2.min_ping_interval_without_data_ms", 250),
     ("grpc.keepalive_permit_without_calls", 1),
@@ -46,7 +52,10 @@ class Listener:
 
     def __init__(self, transport: str, listen: str, authenticator: Authenticator) -> None:
         """Create the server. `transport` and `listen` are the settings `node.transport` and `node.listen`."""
-        create_server: Any = {"kvwire": kvwire.server, "grpcio": grpc.aio.server}[transport]
+        create_server: Any = {
+            "kvwire": kvwire.server,
+            "grpcio": partial(grpc.aio.server, interceptors=[OpenCallLimiter(authenticator)]),
+        }[transport]
         self.server: grpc.aio.Server = create_server(options=SERVER_OPTIONS)
         self.wire: kvwire.Server | None = self.server if isinstance(self.server, kvwire.Server) else None
         """The same server if it is a kvwire server, which has statistics, or None with grpcio."""

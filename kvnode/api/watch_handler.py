@@ -91,7 +91,13 @@ def _handle(stream: Stream, shards: int, request: kv_pb2.WatchRequest | DeniedWa
             f"the client has not read the final responses of {stream.unread_errors} watches on this stream; "
             "read the responses before starting more watches"
         )
-    elif isinstance(request, DeniedWatch):
+    else:
+        stream.admit_request()
+        _begin(stream, shards, request)
+
+
+def _begin(stream: Stream, shards: int, request: kv_pb2.WatchRequest | DeniedWatch) -> None:
+    if isinstance(request, DeniedWatch):
         stream.end(request.watch, request.error)
     else:
         try:

@@ -163,6 +163,7 @@ class WatchStream:
                 limits.admit(
                     len(self._replies), UNREAD_REPLIES_MAX, "replies are unread", node=self._backend.me
                 )
+                self._claim.admit_request(len(self._replies) + self._progress_requests)
                 await self._handle(
                     protobuf.parse(etcd_pb2.EtcdWatchRequest, message, limits.REQUEST_PARTS_MAX)
                 )

@@ -55,6 +55,8 @@ class ResponseMemory:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self.total = 0
+        self.queued_replies = 0
+        """The replies that streams have queued behind their unread responses."""
         self._by_connection = Counter[str]()
         self._by_user = Counter[str]()
         self._by_anonymous_connection = Counter[str]()
@@ -227,8 +229,30 @@ class StreamClaim(Claim):
     ) -> None:
         super().__init__(memory, user, connection)
         self._sender = sender
-        sender.add_done_callback(self.release)
         self._wake: Callable[[], None] | None = wake
+        self._queued_replies = 0
+        sender.add_done_callback(self._on_call_done)
+
+    def admit_request(self, queued_replies: int) -> None:
+        """Count the stream's queued replies. Raise `Overloaded` if the node has no room for another one.
+
+        Replies cannot wait for room like events, because a client may send all its requests before it reads.
+        """
+        if self._wake is not None:
+            self._count_replies(queued_replies)
+        if queued_replies > limits.WATCH_REPLIES_RESERVED_PER_STREAM:
+            limits.admit(
+                self._memory.queued_replies, limits.WATCH_REPLIES_MAX, "replies on watch streams are unread"
+            )
+
+    def _count_replies(self, count: int) -> None:
+        self._memory.queued_replies += count - self._queued_replies
+        self._queued_replies = count
+
+    def _on_call_done(self, _: object) -> None:
+        self._wake = None
+        self._count_replies(0)
+        self.release()
 
     def may_produce(self) -> bool:
         """Return True if the stream may produce responses now. Otherwise `wake` is called when it may."""
@@ -240,6 +264,7 @@ class StreamClaim(Claim):
     def on_produced(self, responses: list[bytes]) -> None:
         """Count the responses until the stream calls `set(0)`."""
         if self._wake is not None:
+            self._count_replies(0)
             self.set(sum(map(len, responses)))
             self.keep_for(self._sender)
 

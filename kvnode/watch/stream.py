@@ -130,6 +130,10 @@ class Stream:
         """The number of watch errors that the client has not read yet."""
         return len(self._error_responses)
 
+    def admit_request(self) -> None:
+        """Raise `Overloaded` if the node has no room for a further error on this stream."""
+        self._claim.admit_request(len(self._error_responses))
+
     def half_close(self) -> None:
         """Record that no more requests will arrive, so the stream ends with its last watch."""
         self._is_half_closed = True

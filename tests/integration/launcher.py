@@ -9,6 +9,7 @@ import os, sys
 # kvnode sets this default too late, because the next line imports grpc.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 import kvnode.__main__
+from kvnode import limits
 from kvnode.peer import leadership_transfer
 from kvnode.process import daemon
 {assignments}

@@ -14,6 +14,7 @@ import pytest
 
 from kvapi.v1 import etcd_pb2, kv_pb2
 from kvctl.playground.cluster import Playground
+from tests.integration.launcher import node_command
 from tests.support import harness
 from tests.support.cluster import start_cluster
 from tests.wire import frames as h2
@@ -45,6 +46,14 @@ def kvwire_node() -> Iterator[Playground]:
 def grpcio_node() -> Iterator[Playground]:
     """Run one node on grpcio, whichever transport the other tests use."""
     with start_cluster(nodes=1, shards=1, transport="grpcio") as node:
+        yield node
+
+
+@pytest.fixture(scope="module")
+def node_without_room_for_replies() -> Iterator[Playground]:
+    """Run one node on which a watch stream may queue only its reserved replies."""
+    command = node_command("limits.WATCH_REPLIES_MAX = 0")
+    with start_cluster(nodes=1, shards=1, transport="kvwire", command=command, etcd=True) as node:
         yield node
 
 
@@ -158,3 +167,33 @@ async def test_grpcio_is_not_given_unlimited_responses_to_writes(
     for stream in range(1, 2 * 140, 2):
         status = dict((await call(peer, stream, "/kvapi.v1.KV/Txn", write)).fields or ()).get("grpc-status")
     assert status == str(grpc.StatusCode.INTERNAL.value[0])
+
+
+@pytest.mark.parametrize(
+    ("path", "invalid"),
+    [
+        ("/kvapi.v1.KV/Watch", kv_pb2.WatchRequest(watch=1, key=b"k", mark_ms=1)),
+        (
+            "/etcdserverpb.Watch/Watch",
+            etcd_pb2.EtcdWatchRequest(create_request={"key": b"z", "range_end": b"a"}),
+        ),
+    ],
+    ids=["native", "etcd"],
+)
+async def test_watch_stream_ends_when_the_node_holds_too_many_unread_replies(
+    node_without_room_for_replies: Playground, path: str, invalid: Any
+) -> None:
+    node = node_without_room_for_replies
+    address = (node.etcd_endpoints if "etcd" in path else node.endpoints)[0]
+    async with raw.connect(address, settings={h2.INITIAL_WINDOW_SIZE: 0}) as peer:
+        request = h2.message(invalid.SerializeToString())
+        await peer.send(h2.request(1, path), h2.data(1, request))
+        await peer.take(h2.HEADERS, 1)
+        await peer.send(h2.data(1, request * 200))
+        # The node takes turns between streams, so it has handled those requests when it has answered these.
+        await peer.send(h2.request(3, path), h2.window_update(3, 1 << 20))
+        for _ in range(200):
+            await peer.send(h2.data(3, request))
+            await peer.take(h2.DATA, 3)
+        await peer.send(h2.window_update(1, 1 << 20))
+        assert "replies on watch streams are unread" in ((await peer.answer(1)).get("grpc-message") or "")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 import pytest
 
@@ -48,8 +49,8 @@ class Client:
     def discard_response(self) -> None:
         self._claim.release()
 
-    def add_done_callback(self, callback: object) -> None:
-        pass
+    def add_done_callback(self, callback: Callable[[object], None]) -> None:
+        self.on_done = callback
 
 
 async def test_connection_that_fills_the_limit_delays_only_its_own_large_responses() -> None:
@@ -188,3 +189,20 @@ async def test_granted_room_of_a_closed_stream_can_be_discarded(monkeypatch: pyt
     held[0].set(LARGE - claim.size_bytes)
     await Claim(memory, "user", "other").wait(LARGE, within(5))
     assert claim.size_bytes == 0
+
+
+async def test_queued_replies_count_until_they_are_produced_or_their_call_ends() -> None:
+    memory = pool()
+    clients = [Client(Claim(memory, "", "a"), 0) for _ in range(2)]
+    slow, other = (StreamClaim(memory, "", "a", client, lambda: None) for client in clients)
+    reserved = limits.WATCH_REPLIES_RESERVED_PER_STREAM
+    slow.admit_request(limits.WATCH_REPLIES_MAX)
+    slow.close()
+    other.admit_request(reserved)
+    with pytest.raises(Overloaded, match="replies on watch streams are unread"):
+        other.admit_request(reserved + 1)
+    clients[0].on_done(None)
+    slow.admit_request(1)
+    other.admit_request(reserved + 1)
+    other.on_produced([b"reply"])
+    assert memory.queued_replies == 0
