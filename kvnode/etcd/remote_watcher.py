@@ -5,6 +5,7 @@ unread response until then. Each request is authorized and routed like any other
 
 Invariant 15: if a full pool discards that response, the watch asks for the same events again when its stream
 is served. The transport cannot discard it, because a stream that waits for room has no blocked output.
+Small responses are discarded in the same way if too many of them wait (invariant 21).
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from kvnode.codec.messages import EtcdResponseHeader, KeyspaceChanges, KeyspaceR
 from kvnode.errors import KeyspaceError, KvnodeError
 from kvnode.etcd.session import Session
 from kvnode.etcd.watcher import Changes
+from kvnode.runtime.response_memory import StreamClaim
 from kvnode.watch.event_batch import ENCODE_US, Budget
 
 
@@ -25,13 +27,19 @@ class RemoteWatcher:
     """A watch's position, with the same reading interface as `KeyspaceWatcher`."""
 
     def __init__(
-        self, session: Session, asked: KeyspaceChanges, header: EtcdResponseHeader, wake: Callable[[], None]
+        self,
+        session: Session,
+        claim: StreamClaim,
+        asked: KeyspaceChanges,
+        header: EtcdResponseHeader,
+        wake: Callable[[], None],
     ) -> None:
         """Start at `asked.start_revision`. The watcher keeps the term in the stream's `header` current."""
         assert session.sender is not None
         self._sender = session.sender
         # A session counts only one response, and a stream has many watches.
         self._session = replace(session, sender=self)
+        self._claim = claim
         self._asked = asked
         self._header = header
         self._wake = wake
@@ -52,8 +60,7 @@ class RemoteWatcher:
         """Return the waiting events, if any. Raise `KvnodeError` if the watch must end."""
         if self._error is not None:
             raise self._error
-        batch = self._unread
-        self._unread = None
+        batch = self._take()
         self._is_read.set()
         if batch is None:
             return None
@@ -64,7 +71,14 @@ class RemoteWatcher:
     def close(self) -> None:
         """Stop asking for changes."""
         self._task.cancel()
-        self._session.release()
+        self.discard_response()
+
+    def _take(self) -> Changes | None:
+        batch = self._unread
+        self._unread = None
+        if batch is not None and batch.changes:
+            self._claim.release_batch()
+        return batch
 
     # ---- `response_memory.Sender` --------------------------------------------------------------------------
 
@@ -80,7 +94,7 @@ class RemoteWatcher:
 
     def discard_response(self) -> None:
         """Free the waiting events. The watch is still due, so the stream calls `read` when it can send."""
-        self._unread = None
+        self._take()
         self._session.release()
 
     def add_done_callback(self, callback: Callable[[Any], None]) -> None:
@@ -92,7 +106,7 @@ class RemoteWatcher:
     async def _poll(self) -> None:
         try:
             while True:
-                self._unread = await self._next()
+                await self._fetch()
                 self._is_read.clear()
                 self._wake()
                 await self._is_read.wait()
@@ -102,7 +116,7 @@ class RemoteWatcher:
             self._error = error
             self._wake()
 
-    async def _next(self) -> Changes:
+    async def _fetch(self) -> None:
         response = (await self._session.read_patiently(KeyspaceRequest(changes=self._asked))).changes
         assert response is not None
         assert response.header is not None
@@ -114,4 +128,7 @@ class RemoteWatcher:
         self._header.raft_term = max(self._header.raft_term, response.header.raft_term)
         batch = Changes(response.events)
         batch.revision = response.header.revision
-        return batch
+        if not batch.changes or self._claim.hold_batch():
+            self._unread = batch
+        else:
+            self._session.release()

@@ -276,7 +276,7 @@ class WatchStream:
                 group.fresh_at = max(group.fresh_at, self._backend.loop.time() - NO_LEADER_AFTER / 2)
             watch.reader = reader
         else:
-            watch.reader = RemoteWatcher(self._session, watch.asked, self._header, watch.wake)
+            watch.reader = RemoteWatcher(self._session, self._claim, watch.asked, self._header, watch.wake)
         if not watch.id:
             while self._next_id in self._watches:
                 self._next_id += 1
@@ -429,7 +429,7 @@ class WatchStream:
             watch.asked.start_revision = reader.revision + 1
             reader.close()
             self._due.pop(watch, None)
-            watch.reader = RemoteWatcher(self._session, watch.asked, self._header, watch.wake)
+            watch.reader = RemoteWatcher(self._session, self._claim, watch.asked, self._header, watch.wake)
             return
         self._manager.ended[error.reason] += 1
         if not isinstance(error, KeyspaceError | InvalidRequest):

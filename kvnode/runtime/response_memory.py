@@ -57,6 +57,8 @@ class ResponseMemory:
         self.total = 0
         self.queued_replies = 0
         """The replies that streams have queued behind their unread responses."""
+        self.fetched_batches = 0
+        """The batches of events that watches have fetched from other nodes, and their streams not taken."""
         self._by_connection = Counter[str]()
         self._by_user = Counter[str]()
         self._by_anonymous_connection = Counter[str]()
@@ -231,6 +233,7 @@ class StreamClaim(Claim):
         self._sender = sender
         self._wake: Callable[[], None] | None = wake
         self._queued_replies = 0
+        self._fetched_batches = 0
         sender.add_done_callback(self._on_call_done)
 
     def admit_request(self, queued_replies: int) -> None:
@@ -244,6 +247,19 @@ class StreamClaim(Claim):
             limits.admit(
                 self._memory.queued_replies, limits.WATCH_REPLIES_MAX, "replies on watch streams are unread"
             )
+
+    def hold_batch(self) -> bool:
+        """Count a fetched batch of events until `release_batch`. Return False if there is no room for it."""
+        if self._fetched_batches and self._memory.fetched_batches >= limits.REMOTE_WATCH_BATCHES_MAX:
+            return False
+        self._fetched_batches += 1
+        self._memory.fetched_batches += 1
+        return True
+
+    def release_batch(self) -> None:
+        """Stop counting one batch."""
+        self._fetched_batches -= 1
+        self._memory.fetched_batches -= 1
 
     def _count_replies(self, count: int) -> None:
         self._memory.queued_replies += count - self._queued_replies

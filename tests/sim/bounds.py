@@ -150,6 +150,7 @@ EXEMPT: dict[str, tuple[str, ...]] = {
         "RESPONSES_SIZE_BYTES_MAX",
         "WATCH_REPLIES_MAX",
         "WATCH_REPLIES_RESERVED_PER_STREAM",
+        "REMOTE_WATCH_BATCHES_MAX",
         "GRPCIO_CALLS_MAX",
     ),
     "It is read once, and `SMALL` has the derived `IDLE`.": ("CLIENT_SESSION_IDLE_MS_MAX",),

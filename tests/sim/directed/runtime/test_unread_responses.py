@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvapi.v1 import kv_pb2
+from kvapi.v1 import etcd_pb2, kv_pb2
 from kvclient import AsyncClient
 from kvnode import limits
 from kvnode.api.client_calls import GrpcioSender
@@ -185,3 +185,27 @@ async def test_events_for_waiting_streams_do_not_block_large_reads_and_are_not_l
     last = await etcd.put(b"key")
     for stream in streams:
         assert await stream.revisions(last) == [revision, last]
+
+
+@on_simulated_cluster(nodes=4)
+async def test_small_batches_for_a_waiting_stream_are_bounded_and_are_not_lost(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "REMOTE_WATCH_BATCHES_MAX", 3)
+    etcd = await create(cluster, name := without_replica(cluster))
+    memory = cluster.node(name).serving.watches.responses
+    stream = await etcd.watch()
+    for _ in range(9):
+        stream.send(etcd_pb2.EtcdWatchRequest(create_request={"key": b"key"}))
+        assert (await stream.next()).created
+    await asyncio.sleep(0.5)
+    unread = fill(memory, [*MANY, etcd.address])
+    revision = await etcd.put(b"key")
+    await asyncio.sleep(1)
+    assert memory.fetched_batches == 3
+    for claim in unread:
+        claim.release()
+    responses = [await stream.next() for _ in range(10)]
+    assert len({response.watch_id for response in responses}) == 10
+    assert [event.kv.mod_revision for response in responses for event in response.events] == [revision] * 10
+    assert memory.fetched_batches == 0
