@@ -19,7 +19,9 @@ async def test_short_nemesis_run_passes_and_checker_detects_falsified_read(tmp_p
     """Faults are injected and every workload makes progress. The history fails once one read is altered."""
     plan = Plan(SECONDS, "smoke", tmp_path, faults=KINDS)
     history, failures = await run(plan)
-    assert not failures, "\n".join([*map(str, failures), summary(history)])
+    # The summary of a test run shows only the first line of the message.
+    headline = "; ".join(failure.message.partition("\n")[0] for failure in failures)
+    assert not failures, "\n".join([headline, *map(str, failures), summary(history)])
     assert sum(faults(history).values()) >= 3, summary(history)
     done = outcomes(history.ops)
     assert {name for name, counts in done.items() if counts["ok"] >= PROGRESS_OPS} == set(WORKLOADS), summary(

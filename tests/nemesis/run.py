@@ -119,6 +119,7 @@ class _Run:
     async def run_phases(self) -> None:
         """Run all phases in order."""
         stop = asyncio.Event()
+        healed = asyncio.Event()
         async with AsyncExitStack() as stack:
             stack.callback(self.target.close)
             clients = {
@@ -135,10 +136,12 @@ class _Run:
                 for workload in self.workloads
                 for c in clients[workload.name]
             ]
+            # The pinned reads end with the faults. They do not wait for responses, so on a slow machine they
+            # would take most of this process's time from the clients that must then make progress.
             tasks += [
                 asyncio.create_task(
                     workload.run_pinned(
-                        node, random.Random(f"{self.plan.seed}/{workload.name} at {node.name}"), stop
+                        node, random.Random(f"{self.plan.seed}/{workload.name} at {node.name}"), healed
                     )
                 )
                 for workload in self.workloads
@@ -149,6 +152,7 @@ class _Run:
             try:
                 await self._faults(tasks + helpers)
                 await heal_all(self.target)
+                healed.set()
                 await self._demand_progress(clients)
                 stop.set()
                 await asyncio.wait_for(asyncio.gather(*tasks, *helpers), CLOSING_S_MAX)
@@ -232,13 +236,14 @@ class _Run:
             )
 
         async def await_workload_progress(workload: Workload) -> None:
-            while time.monotonic() - began < PROGRESS_S_MAX:
-                if sum(map(workload.is_progress, ops[before:])) >= PROGRESS_OPS:
+            while (count := sum(map(workload.is_progress, ops[before:]))) < PROGRESS_OPS:
+                if time.monotonic() - began >= PROGRESS_S_MAX:
+                    self.recorder.finding(
+                        f"workload {workload.name} completed only {count} of {PROGRESS_OPS} operations in "
+                        f"{PROGRESS_S_MAX:.0f} s after healing"
+                    )
                     return
                 await asyncio.sleep(0.05)
-            self.recorder.finding(
-                f"workload {workload.name} made too little progress in {PROGRESS_S_MAX:.0f} s after healing"
-            )
 
         await asyncio.gather(*map(write_to_shard, range(self.plan.shards)))
         seconds = time.monotonic() - began
