@@ -75,6 +75,7 @@ class OpenCallLimiter(grpc.aio.ServerInterceptor):
         if isinstance(result, AsyncIterator):
             async for response in result:
                 await context.write(response)
+                del response  # The next response may be hours away.
         elif (response := await result) is not None:
             await context.write(response)
 

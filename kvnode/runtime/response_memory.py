@@ -249,8 +249,12 @@ class StreamClaim(Claim):
             )
 
     def hold_batch(self) -> bool:
-        """Count a fetched batch of events until `release_batch`. Return False if there is no room for it."""
-        if self._fetched_batches and self._memory.fetched_batches >= limits.REMOTE_WATCH_BATCHES_MAX:
+        """Count a fetched batch of events until `release_batch`. Return False if there is no room for it.
+
+        A stream that can send is about to take the batch, so a stalled stream does not make it fetch twice.
+        """
+        is_full = self._memory.fetched_batches >= limits.REMOTE_WATCH_BATCHES_MAX
+        if is_full and self._fetched_batches and (self._sender.is_blocked or not self.may_produce()):
             return False
         self._fetched_batches += 1
         self._memory.fetched_batches += 1

@@ -89,8 +89,11 @@ def list_keyspaces(admin: Admin) -> list[pb.KeyspaceStatus]:
 
 
 def kind_of(error: CliError) -> str:
-    """Return why a keyspace has refused a request, such as "missing", or "" for any other error."""
-    return error.metadata.get("kind", "") if error.reason == "KEYSPACE_ERROR" else ""
+    """Return why a keyspace has refused a request, such as "missing", or "" for any other error.
+
+    If an earlier attempt of a change may have taken effect, this is the refusal of the last attempt.
+    """
+    return error.metadata.get("kind", "") if error.reason in ("KEYSPACE_ERROR", "OUTCOME_UNKNOWN") else ""
 
 
 def _call(admin: Admin, method: str, request: pb.KeyspaceRequest) -> pb.KeyspaceResponse:
@@ -103,7 +106,7 @@ def _call(admin: Admin, method: str, request: pb.KeyspaceRequest) -> pb.Keyspace
             is_change=method == "ChangeKeyspace",
         )
     except CliError as error:
-        if kind_of(error) == "missing":
+        if kind_of(error) == "missing" and error.code is not ExitCode.OUTCOME_UNKNOWN:
             error.code = ExitCode.NOT_FOUND
         raise
     # Otherwise, each further request would wait for an unreachable node again.

@@ -14,7 +14,7 @@ from kvnode.api.client_calls import GrpcioSender
 from kvnode.codec.messages import KeyspaceChanges, KeyspaceRequest
 from kvnode.errors import Overloaded
 from kvnode.etcd import watcher
-from kvnode.runtime.response_memory import ANONYMOUS_CONNECTIONS_MAX, Claim, ResponseMemory
+from kvnode.runtime.response_memory import ANONYMOUS_CONNECTIONS_MAX, Claim, ResponseMemory, StreamClaim
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.etcd.caller import create
 from tests.sim.directed.etcd.test_keyspace_replicas import without_replica
@@ -209,3 +209,28 @@ async def test_small_batches_for_a_waiting_stream_are_bounded_and_are_not_lost(
     assert len({response.watch_id for response in responses}) == 10
     assert [event.kv.mod_revision for response in responses for event in response.events] == [revision] * 10
     assert memory.fetched_batches == 0
+
+
+@on_simulated_cluster(nodes=4)
+async def test_stream_that_can_send_fetches_each_batch_once_beside_stalled_streams(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "REMOTE_WATCH_BATCHES_MAX", 0)
+    etcd = await create(cluster, without_replica(cluster))
+    stream = await etcd.watch()
+    for _ in range(29):
+        stream.send(etcd_pb2.EtcdWatchRequest(create_request={"key": b"key"}))
+        assert (await stream.next()).created
+    await asyncio.sleep(0.5)
+    held: list[bool] = []
+    hold_batch = StreamClaim.hold_batch
+
+    def record(claim: StreamClaim) -> bool:
+        held.append(hold_batch(claim))
+        return held[-1]
+
+    monkeypatch.setattr(StreamClaim, "hold_batch", record)
+    await etcd.put(b"key")
+    for _ in range(30):
+        assert (await stream.next()).events
+    assert held == [True] * 30
