@@ -45,6 +45,13 @@ class Scan:
         self._next = watch_filter.start
         self.is_done = False
 
+    def move_to(self, index: Index) -> None:
+        """Continue as a scan of a later index. No key of the filter may have changed up to that index."""
+        self.index = index
+        self._voted = 0
+        self._seen = position_after(index)
+        self.cursor = (self._seen, 0)
+
     def next_rows(self) -> Span:
         """Return the stored rows that the next `fill` will probably read."""
         return data_span(self._next, self._filter.end, limits.WATCH_PAGE_EVENTS_MAX, EXAMINED_PER_BATCH_MAX)

@@ -235,6 +235,11 @@ class Watcher:
             raise no_replica_error(self._replica.me.node, self._replica.shard)
         if self._watchers.applied != self._replica.applied:
             self._watchers.advance()
+        scan = self._scan
+        if scan is not None and self._group.last <= self._position and scan.index < self._watchers.applied:
+            # Like a synced watcher, a scan of keys that do not change needs none of the events.
+            scan.move_to(self._watchers.applied)
+            self._move_to(scan.cursor)
         if not self._watchers.events.reaches(self.position):
             self._on_events_evicted()
         if self._opening is not None:

@@ -161,14 +161,18 @@ async def test_unread_watch_does_not_block_other_watches(
 async def test_slowly_read_snapshot_keeps_the_event_buffer_bounded(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The event buffer may grow to twice its limit, and then the snapshot restarts (invariant 21)."""
+    """The event buffer may grow to twice its limit (invariant 21).
+
+    Then the snapshot restarts, but only if one of its own keys has changed.
+    """
     monkeypatch.setattr(subscription, "CREDIT", 1)
     monkeypatch.setattr(limits, "WATCH_PAGE_EVENTS_MAX", 1)
     watches = cluster.node("n1").serving.watches
     watches.history_size_bytes_max = 100_000
     await kv.put_many({"a1": "", "a2": "", "a3": ""})
-    for count, resyncs in ((15, 0), (30, 1)):
+    for count, key, resyncs in ((15, "a3", 0), (30, "a3", 1), (30, "b", 0)):
         async with kv.watch(prefix="a", snapshot=True) as watch:
+            await kv.put(key, "")
             await kv.put_many({f"other{count}/{number}": bytes(10_000) for number in range(count)})
             await asyncio.sleep(0.2)
             assert watches.history_size_bytes <= 200_000
