@@ -41,9 +41,11 @@ PROBE_COST: Final = 10
 """Descending the tree takes about as long as reading this many rows."""
 ROUNDS_MAX: Final = 24
 """A probe cannot see behind a missing page, so each level of the tree may take one round."""
-COLD_SHARE: Final = 0.05
+COLD_SHARE: Final = 0.02
+SAMPLES_AVERAGED: Final = 16
+"""Single samples would often exceed `COLD_SHARE` by chance in a store that is almost completely cached."""
 COLD_FOR: Final[Seconds] = 10.0
-"""Rows are probed for this long after a sample has found `COLD_SHARE` of its pages uncached."""
+"""Rows are probed for this long after the average sample has had `COLD_SHARE` of its pages uncached."""
 LOOKAHEAD_ENTRIES: Final = 256
 LOOKAHEAD_ROWS: Final = 512
 SCAN_WORK_MIN: Final = 256
@@ -73,6 +75,7 @@ class Prefetcher:
         self._load_pages = load_pages
         self._context = contextvars.copy_context()
         self._cold_until: Seconds = -math.inf
+        self._uncached_share = 0.0
         self._busy: dict[asyncio.Future[None], Seconds] = {}
         """The time at which each job began, oldest first."""
         self._is_stopped = False
@@ -89,7 +92,9 @@ class Prefetcher:
     def tick(self) -> None:
         """Sample the page cache, and end the prefetches whose time is up."""
         now = self._driver.time()
-        if self._store.uncached_share() >= COLD_SHARE:
+        self._uncached_share += (self._store.uncached_share() - self._uncached_share) / SAMPLES_AVERAGED
+        if self._uncached_share >= COLD_SHARE:
+            self._uncached_share = 0.0
             self._cold_until = now + COLD_FOR
         self.is_cold = now < self._cold_until or len(self._running) > 0
         for replica in self._driver.replicas.values():

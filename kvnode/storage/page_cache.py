@@ -19,7 +19,7 @@ from kvcommon import portable
 from kvnode.storage.long_keys import LINK_SIZE_BYTES, child_of, end_of
 from kvnode.types import Extent, Span, Tree
 
-SAMPLED_PAGES: Final = 32
+SAMPLED_PAGES: Final = 16
 MISSING_SIZE_BYTES_MAX: Final = 32 * 1024 * 1024
 """A probe ends when it has found this much to read."""
 

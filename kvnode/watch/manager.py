@@ -54,6 +54,8 @@ It allows for an election, and lets the client receive the error before it consi
 """
 OPENING_PER_SHARD_MAX = 32
 """The number of watches per shard that may be opening at once, since each may call the leader."""
+EVICTION_STEPS = 32
+"""Events are evicted in steps of this fraction of the limit, because each eviction moves all the others."""
 
 
 class ScheduledStream(Protocol):
@@ -341,13 +343,15 @@ class WatchManager(Subsystem):
         return min(map(last_complete_index, positions), default=replica.applied)
 
     def _evict(self, size_bytes_max: int, up_to: Callable[[Shard], Index]) -> None:
-        """Evict events down to `size_bytes_max`, largest buffer first. Each shard keeps its equal share."""
+        """Evict events to a step below `size_bytes_max`, largest buffer first. Each shard keeps its share."""
         replicas = self.driver.replicas
         excess = self.history_size_bytes - size_bytes_max
         if excess > 0:
+            step_bytes = size_bytes_max // EVICTION_STEPS
+            excess += step_bytes
             for replica in sorted(replicas.values(), key=lambda replica: -replica.machine.events.size_bytes):
                 events = replica.machine.events
-                spare = events.size_bytes - size_bytes_max // len(replicas)
+                spare = events.size_bytes - (size_bytes_max - step_bytes) // len(replicas)
                 excess -= events.evict(min(excess, spare), up_to(replica.shard))
 
 

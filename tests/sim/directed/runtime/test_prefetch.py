@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from itertools import cycle
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,6 +13,7 @@ import pytest
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvclient import AsyncClient, Get, Put
 from kvnode.shard.row_layout import CHANGE, DATA
+from kvnode.storage.page_cache import SAMPLED_PAGES
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.etcd.caller import ALL, create
 from tests.sim.loop import SimulatedWorker
@@ -234,3 +236,16 @@ async def test_renewal_succeeds_although_its_key_cannot_be_loaded_in_time(
     hang_reads(cluster, "n1")
     renewed = await cluster.stub("n1").Renew(request, timeout=1)
     assert (renewed.ended, renewed.key_changed) == ([], [])
+
+
+@on_simulated_cluster()
+async def test_rows_are_probed_only_while_a_noticeable_share_is_uncached(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Two missing pages in one sample of 40 are normal for a cached store. In every sample, they are not."""
+    replica = cluster.node("n1").replicas[0]
+    for period, is_probed in ((40, False), (1, True)):
+        samples = cycle([2 / SAMPLED_PAGES, *[0.0] * (period - 1)])
+        monkeypatch.setattr(cluster.nodes["n1"].store, "uncached_share", samples.__next__)
+        await asyncio.sleep(5)
+        assert (replica.lookahead is not None) == is_probed
