@@ -292,7 +292,10 @@ WATCH_REPLIES_MAX = 100_000
 WATCH_REPLIES_RESERVED_PER_STREAM = 64
 """A stream with no more queued replies than this is not affected by `WATCH_REPLIES_MAX`."""
 REMOTE_WATCH_BATCHES_MAX = 1_024
-"""The fetched batches of events that wait for their streams. Beyond this, a stalled stream keeps one."""
+"""The fetched batches of events that wait for their streams.
+
+Beyond this, a stalled stream keeps only one. Beyond twice this, so does every stream.
+"""
 WATCH_FILTERS_PER_PREFIX_MAX = 1_024
 """The distinct filters of a shard that share a key or the common prefix of their bounds.
 

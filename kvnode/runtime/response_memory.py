@@ -251,10 +251,12 @@ class StreamClaim(Claim):
     def hold_batch(self) -> bool:
         """Count a fetched batch of events until `release_batch`. Return False if there is no room for it.
 
-        A stream that can send is about to take the batch, so a stalled stream does not make it fetch twice.
+        A stream that can send is about to take the batch, so it has twice the room of a stalled one. It needs
+        a limit too, because a stream on grpcio never counts as blocked.
         """
-        is_full = self._memory.fetched_batches >= limits.REMOTE_WATCH_BATCHES_MAX
-        if is_full and self._fetched_batches and (self._sender.is_blocked or not self.may_produce()):
+        can_send = not self._sender.is_blocked and self._has_room
+        count_max = limits.REMOTE_WATCH_BATCHES_MAX * (2 if can_send else 1)
+        if self._fetched_batches and self._memory.fetched_batches >= count_max:
             return False
         self._fetched_batches += 1
         self._memory.fetched_batches += 1
@@ -274,9 +276,13 @@ class StreamClaim(Claim):
         self._count_replies(0)
         self.release()
 
+    @property
+    def _has_room(self) -> bool:
+        return self.size_bytes > 0 or self._memory.has_room(self, 0)
+
     def may_produce(self) -> bool:
         """Return True if the stream may produce responses now. Otherwise `wake` is called when it may."""
-        if self._wake is None or self.size_bytes or self._memory.has_room(self, 0):
+        if self._wake is None or self._has_room:
             return True
         self._memory.enqueue(self, limits.RESPONSES_SIZE_BYTES_MAX // 8, self._wake)
         return False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -215,7 +216,7 @@ async def test_small_batches_for_a_waiting_stream_are_bounded_and_are_not_lost(
 async def test_stream_that_can_send_fetches_each_batch_once_beside_stalled_streams(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "REMOTE_WATCH_BATCHES_MAX", 0)
+    monkeypatch.setattr(limits, "REMOTE_WATCH_BATCHES_MAX", 15)
     etcd = await create(cluster, without_replica(cluster))
     stream = await etcd.watch()
     for _ in range(29):
@@ -234,3 +235,18 @@ async def test_stream_that_can_send_fetches_each_batch_once_beside_stalled_strea
     for _ in range(30):
         assert (await stream.next()).events
     assert held == [True] * 30
+
+
+async def test_batches_of_a_stream_on_grpcio_are_bounded_and_reserve_no_room() -> None:
+    """Such a stream never counts as blocked, and would not use room that it was granted while stalled."""
+    memory = ResponseMemory(asyncio.get_running_loop())
+    claim = StreamClaim(memory, "", "client", GrpcioSender(Mock()), lambda: None)
+    count_max = 2 * limits.REMOTE_WATCH_BATCHES_MAX
+    assert sum(claim.hold_batch() for _ in range(2 * count_max)) == count_max
+    large = Claim(memory, "", "client")
+    large.set(limits.RESPONSES_SIZE_BYTES_MAX)
+    Claim(memory, "", "other").set(limits.RESPONSES_SIZE_BYTES_MAX)
+    assert not claim.hold_batch()
+    large.release()
+    await asyncio.sleep(0)
+    assert claim.size_bytes == 0
