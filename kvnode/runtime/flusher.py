@@ -44,7 +44,7 @@ SHORT_INTERVAL: Seconds = 1.0
 PARTS_MAX = 32
 """The approximate maximum number of transactions into which a flush of full memtables is split."""
 
-PAUSE_SIZE_BYTES_MIN = 40 * 1024 * 1024
+PAUSE_SIZE_BYTES_MIN = 32 * 1024 * 1024
 """Applying pauses while the active memtables have twice their size limit, and at least this size.
 
 Writes are throttled once the unflushed rows are halfway from the size limit to that size. With its log entry
