@@ -501,7 +501,7 @@ class ClusterMapController(Subsystem):
                 if not isinstance(result, MapChanged):
                     raise Unavailable("shard 0 did not apply the new cluster map; try again")
                 self._adopt_applied(replica)
-                if result.epoch == next_map.epoch:
+                if result.is_applied:
                     return next_map
 
 

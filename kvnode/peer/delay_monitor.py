@@ -15,6 +15,13 @@ from kvnode.types import NodeName, Seconds
 
 logger = structlog.get_logger(__name__)
 
+THROTTLE_DELAY_MAX: Seconds = 0.015
+"""The throttle's delay counts up to this time for each write.
+
+That stands out among peers whose disks keep up. Among equal disks at their limit, the node that happens to
+be furthest behind has a far longer delay than the others, although it is no slower.
+"""
+
 
 @dataclass(eq=False, kw_only=True)
 class DelayMonitor(Subsystem):
@@ -30,6 +37,7 @@ class DelayMonitor(Subsystem):
         """The time and the CPU time of the last tick."""
         self._batches = 0
         self._time_writing: Seconds = 0.0
+        self._time_throttled: Seconds = 0.0
 
     def tick(self) -> None:
         """Record how late this tick is, and update the verdict if that is due."""
@@ -51,11 +59,12 @@ class DelayMonitor(Subsystem):
     def _evaluate(self, now: Seconds) -> None:
         driver = self.driver
         degradation = self.degradation
-        degradation.on_disk_writes(
-            driver.batches_written - self._batches, driver.time_writing - self._time_writing
-        )
+        batches = driver.batches_written - self._batches
+        throttled = min(driver.time_throttled - self._time_throttled, batches * THROTTLE_DELAY_MAX)
+        degradation.on_disk_writes(batches, driver.time_writing - self._time_writing + throttled)
         self._batches = driver.batches_written
         self._time_writing = driver.time_writing
+        self._time_throttled = driver.time_throttled
         before = degradation.report
         degradation.evaluate(now, self._voters(), 0.0 if driver.out_of_space else driver.disk_wait)
         report = degradation.report

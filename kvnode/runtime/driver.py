@@ -112,7 +112,9 @@ class Driver:
         self._on_synced = on_synced
         self.batches_written = 0
         self.time_writing: Seconds = 0.0
-        """The total time that those batches took as the event loop saw it, including the throttle."""
+        """The total time that those batches took as the event loop saw it."""
+        self.time_throttled: Seconds = 0.0
+        """The total time for which the throttle had delayed them."""
         self._log = log
         self._log_worker = log_worker
         self._on_fatal = on_fatal
@@ -423,7 +425,8 @@ class Driver:
         try:
             self._writing = None
             self.batches_written += 1
-            self.time_writing += self.time() - self._writing_since + batch.throttled_for
+            self.time_writing += self.time() - self._writing_since
+            self.time_throttled += batch.throttled_for
             self.times.on_written(write)
             self._on_synced(write.fsync_s, batch.growth_bytes())
             self._complete(batch)

@@ -31,9 +31,13 @@ class Table(Protocol):
 
 
 class MapChanged(NamedTuple):
-    """The result of a cluster map change: the current epoch. The change failed if it is not the new map's."""
+    """The result of a cluster map change, with the current epoch.
+
+    A change is not applied if another one has committed first. The epoch may then be the one that it wanted.
+    """
 
     epoch: int
+    is_applied: bool
 
 
 class PlacementState:
@@ -65,7 +69,7 @@ class PlacementState:
         """
         current_epoch = self.cluster_map.epoch if self.cluster_map is not None else FIRST_EPOCH
         if command.expected_epoch not in (0, current_epoch):
-            return MapChanged(current_epoch)
+            return MapChanged(current_epoch, is_applied=False)
         self.cluster_map = command.map
         self._table.put(CLUSTER_MAP, command.map.SerializeToString())
-        return MapChanged(command.map.epoch)
+        return MapChanged(command.map.epoch, is_applied=True)

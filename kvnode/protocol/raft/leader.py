@@ -164,7 +164,11 @@ def quorum_value(r: Raft, own: T, by: Callable[[Progress], T]) -> T:
 
 
 def next_append(r: Raft, peer: NodeName, now: Seconds) -> ShardAppend | None:
-    """Return the next append for a peer whose pipeline has capacity, or None if there is nothing to send."""
+    """Return the next append for a peer whose pipeline has capacity, or None if there is nothing to send.
+
+    A learner receives only committed entries. It never campaigns, but a voter with another configuration may
+    need its vote. With an entry that only a lost leader shares, it would refuse that vote forever.
+    """
     progress = r.progress.get(peer)
     if progress is None or progress.mode is Mode.SNAPSHOT:
         return None
@@ -186,6 +190,8 @@ def next_append(r: Raft, peer: NodeName, now: Seconds) -> ShardAppend | None:
         # A peer that is down is probed repeatedly and falls further behind. One entry is enough for a
         # repeated probe.
         entries = log.slice(progress.next, 0 if is_repeated else r.settings.append_size_bytes_max)
+        if peer not in r.voters:
+            entries = entries[: max(0, r.commit + 1 - progress.next)]
     if (
         progress.mode is Mode.REPLICATE
         and not entries
@@ -370,6 +376,8 @@ def maybe_commit(r: Raft, now: Seconds) -> None:
         if not has_committed_in_term(r):
             leader_history.record(r, now)
         r.commit = quorum_index
+        for learner in r.configuration.learners:
+            r.append_wanted[learner] = None
         _maybe_send_commit_eagerly(r)
         if r.commit_broadcast_at is None:
             r.commit_broadcast_at = now + COMMIT_BROADCAST_DELAY

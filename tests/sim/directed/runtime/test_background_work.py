@@ -75,6 +75,22 @@ async def test_writes_slow_down_evenly_while_the_flushes_fall_behind(
     assert "write_throttle" in {stage for _, _, stage in cluster.node("n1").core.telemetry.recorder.latency}
 
 
+@pytest.mark.parametrize(("write_s", "is_degraded"), [(0.001, True), (0.015, False)])
+@on_simulated_cluster()
+async def test_throttled_node_is_degraded_only_beside_fast_disks(
+    cluster: SimulatedCluster, kv: AsyncClient, write_s: float, is_degraded: bool
+) -> None:
+    """Equal disks at their limit take turns at being throttled, which must not move the leaderships."""
+    drivers = [cluster.node(name).storage.driver for name in cluster.nodes]
+    for _ in range(100):
+        for driver in drivers:
+            driver.batches_written += 5
+            driver.time_writing += 5 * write_s
+        drivers[0].time_throttled += 5 * 0.2
+        await asyncio.sleep(0.1)
+    assert (cluster.node("n1").core.detector.degradation.cause is not None) == is_degraded
+
+
 @pytest.mark.parametrize("is_urgent", [False, True])
 def test_thread_sleeps_between_slices_unless_the_work_is_urgent(is_urgent: bool) -> None:
     """Urgent work, such as flushing a full memtable, only yields the GIL to the event loop."""

@@ -10,8 +10,9 @@ import pytest
 from kvapi.v1 import access_pb2, access_pb2_grpc, backup_pb2, kv_pb2, kv_pb2_grpc, members_pb2
 from kvclient import AsyncClient
 from kvnode.api.client_calls import AwaitedCall
-from kvnode.codec.messages import RelayCall, RelayRequest, RelayResponse
+from kvnode.codec.messages import Command, RelayCall, RelayRequest, RelayResponse
 from kvnode.protocol.placement.cluster_map import successor
+from kvnode.protocol.raft import leader
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.runtime.request_context import RequestContext
 from tests.sim import wire
@@ -353,3 +354,23 @@ async def test_node_that_restarts_with_old_rules_learns_them_from_a_follower(
         await outcome(cluster.stub("n3").Get(request, metadata=token.metadata, timeout=5))
         == "UNAUTHENTICATED"
     )
+
+
+@on_simulated_cluster()
+async def test_revocation_that_loses_against_a_change_in_flight_is_made_again(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The other change has produced the very epoch that the revocation wanted, which must not confirm it."""
+    admin = Admin(cluster, cluster.leader().name)
+    token = await admin.add_user("app", read=[PREFIX])
+    node = cluster.node(admin.node)
+    replica = node.replicas[0]
+    replica.raft.commits_paused = True
+    other = members_pb2.ClusterCommand(expected_epoch=node.map.epoch, map=successor(node.map))
+    leader.propose(replica.raft, [Command(hlc=replica.clock(), cluster=other).encode()])
+    revoking = asyncio.create_task(admin.change(revoke_token=token.id))
+    await asyncio.sleep(0.1)
+    replica.raft.commits_paused = False
+    await kv.put("k", "v")
+    assert await revoking == []
+    assert token.id not in [each.id for each in node.map.access.tokens]

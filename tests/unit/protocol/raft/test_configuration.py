@@ -156,6 +156,30 @@ def test_joint_configuration_commits_only_with_both_majorities() -> None:
     assert leader.may_configure(raft.core)
 
 
+def test_learner_receives_only_committed_entries() -> None:
+    """Otherwise "c" could be the only survivor with the entry that demotes it.
+
+    It would not campaign. The others would still need its vote, which it would refuse for their shorter logs.
+    """
+    raft = committed_in_term()
+    leader.configure(raft.core, command(Configuration(("a", "b", "d"), THREE.voters)), 100.0)
+    raft.write()
+    for peer in "bcd":
+        next_append(raft, peer)
+        raft.result(peer, raft.log.last_index)
+    leader.configure(raft.core, command(Configuration(("a", "b", "d"), (), ("c",))), 100.0)
+    raft.write()
+    while (early := next_append(raft, "c")) is not None:
+        assert not early.entries
+    next_append(raft, "b")
+    raft.append_wanted.clear()
+    raft.result("b", raft.log.last_index)
+    assert "c" in raft.append_wanted
+    append = next_append(raft, "c")
+    assert append is not None
+    assert [each.kind for each in append.entries] == [ENTRY_CONFIGURATION]
+
+
 def test_overlapping_configuration_changes_violate_an_invariant() -> None:
     """Two concurrent changes could create disjoint quorums."""
     raft = committed_in_term()
