@@ -330,6 +330,7 @@ class ClusterMapController(Subsystem):
 
     def report_moved(self, moved: members_pb2.Moved) -> None:
         """Report to the leader of shard 0 that a shard's move has completed or was abandoned."""
+        moved.epoch = self.map.epoch
         self._request_in_background(f"shard {moved.shard} has moved", members_pb2.ChangeRequest(moved=moved))
 
     def report_address(self, new_address: members_pb2.Admission) -> None:
@@ -392,13 +393,8 @@ class ClusterMapController(Subsystem):
                 return changes.readdressed(current, request.new_address)
             if kind == "departed":
                 return changes.departed(current, request.departed)
-            if request.moved.abandoned:
-                return changes.abandoned(current, request.moved.shard, request.moved.replicas)
             if kind == "moved":
-                placement = current.shards[request.moved.shard]
-                if placement.now == request.moved.replicas and not placement.HasField("next"):
-                    return current
-                return changes.moved(current, request.moved.shard, request.moved.replicas)
+                return changes.reported(current, request.moved)
             rbac.check_admin(current.access, request.by)
             live = frozenset(self._live_members())
             view = LivenessView(live, self.join_candidates(), cluster_version.newest())
@@ -406,7 +402,8 @@ class ClusterMapController(Subsystem):
             result.decided = decision.message
             del result.warnings[:]
             result.warnings.extend(decision.warnings)
-            return decision.map
+            # Commit even an unchanged map, so that a partitioned leader cannot answer from a stale one.
+            return decision.map if decision.map.epoch > current.epoch else successor(current)
 
         changed = await self._change(make)
         if kind == "wish":

@@ -119,14 +119,16 @@ class Admission(_message.Message):
     def __init__(self, name: _Optional[str] = ..., uid: _Optional[str] = ..., address: _Optional[str] = ..., zone: _Optional[str] = ...) -> None: ...
 
 class Moved(_message.Message):
-    __slots__ = ("shard", "replicas", "abandoned")
+    __slots__ = ("shard", "replicas", "abandoned", "epoch")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     ABANDONED_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
     shard: int
     replicas: Replicas
     abandoned: bool
-    def __init__(self, shard: _Optional[int] = ..., replicas: _Optional[_Union[Replicas, _Mapping]] = ..., abandoned: bool = ...) -> None: ...
+    epoch: int
+    def __init__(self, shard: _Optional[int] = ..., replicas: _Optional[_Union[Replicas, _Mapping]] = ..., abandoned: bool = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class ChangeRequest(_message.Message):
     __slots__ = ("message", "wish", "admission", "moved", "departed", "access", "new_address", "by")

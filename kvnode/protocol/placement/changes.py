@@ -127,6 +127,16 @@ def readdressed(cluster_map: ClusterMap, new_address: members_pb2.Admission) -> 
     return cluster_map
 
 
+def reported(cluster_map: ClusterMap, report: members_pb2.Moved) -> ClusterMap:
+    """Return the map after the end of a move, or the same map if the report is about an older map.
+
+    A late report could take a shard from the nodes that it has moved to since. Reports are repeated.
+    """
+    if report.epoch != cluster_map.epoch:
+        return cluster_map
+    return (abandoned if report.abandoned else moved)(cluster_map, report.shard, report.replicas)
+
+
 def moved(cluster_map: ClusterMap, shard: int, replicas: members_pb2.Replicas) -> ClusterMap:
     """Return the map with the replicas that a shard has committed in its log."""
     next_map = successor(cluster_map)

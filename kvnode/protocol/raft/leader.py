@@ -593,11 +593,12 @@ def is_caught_up(r: Raft, peer: NodeName) -> bool:
     progress = r.progress.get(peer)
     if progress is None or progress.mode is not Mode.REPLICATE:
         return False
+    last = r.log.last_index if peer in r.voters else r.commit
     # Large entries may be compacted while they are still in flight.
-    if r.log.last_index - progress.match >= CLOSE_ENTRIES_MAX or progress.match < r.log.offset:
+    if last - progress.match >= CLOSE_ENTRIES_MAX or progress.match < r.log.offset:
         return False
     missing = r.log.slice(progress.match + 1, r.settings.append_size_bytes_max)
-    return progress.match + len(missing) == r.log.last_index
+    return progress.match + len(missing) >= last
 
 
 def _want_appends(r: Raft) -> None:

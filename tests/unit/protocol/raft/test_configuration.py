@@ -180,6 +180,18 @@ def test_learner_receives_only_committed_entries() -> None:
     assert [each.kind for each in append.entries] == [ENTRY_CONFIGURATION]
 
 
+def test_learner_with_all_committed_entries_is_caught_up() -> None:
+    """It can get no further, so a long uncommitted log must not prevent its promotion."""
+    raft = committed_in_term()
+    leader.configure(raft.core, command(Configuration(THREE.voters, (), ("d",))), 100.0)
+    raft.write()
+    for peer in "bd":
+        next_append(raft, peer)
+        raft.result(peer, raft.log.last_index)
+    leader.propose(raft.core, [bytes(600_000)] * 2)
+    assert (leader.is_caught_up(raft.core, "d"), leader.is_caught_up(raft.core, "b")) == (True, False)
+
+
 def test_overlapping_configuration_changes_violate_an_invariant() -> None:
     """Two concurrent changes could create disjoint quorums."""
     raft = committed_in_term()
