@@ -81,3 +81,16 @@ async def test_upgrade_is_not_finished_if_a_member_cannot_upgrade_its_data_direc
     with pytest.raises(ChangeRefused, match=f"{name} has no disk space"):
         await admin(cluster).change(FINISH)
     assert cluster.node("n1").map.level == cluster_version.MAX_SUPPORTED
+
+
+@on_simulated_cluster()
+async def test_partitioned_leader_does_not_report_that_nothing_needs_to_change(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """Its successor may have changed the map already."""
+    request = cluster_pb2.ChangeMembersRequest(add={"name": "n4", "address": "127.0.0.1:7404"})
+    await admin(cluster).change(request)
+    await admin(cluster).change(request)
+    cluster.cut_off("n1")
+    with pytest.raises(OutcomeUnknown):
+        await admin(cluster).change(request)

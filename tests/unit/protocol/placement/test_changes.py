@@ -21,6 +21,7 @@ from kvnode.protocol.placement.changes import (
     departed,
     moved,
     removable_members,
+    reported,
 )
 from kvnode.protocol.placement.cluster_map import (
     REMOVE,
@@ -383,3 +384,14 @@ def test_node_stays_cordoned_when_its_disk_is_replaced() -> None:
 def test_unknown_leader_zone_is_rejected_with_the_known_zones() -> None:
     with pytest.raises(InvalidRequest, match="no member is in the zone 'd'; the zones are a, b, c"):
         decide(in_zones("abc"), Request(leader_zone="d"), view())
+
+
+@pytest.mark.parametrize("is_abandoned", [False, True])
+def test_report_about_an_older_map_changes_nothing(is_abandoned: bool) -> None:
+    """A late report could take a shard from the only node that still has it."""
+    before = cluster(wanted=1)
+    before.shards[0].next.voters.append("n4")
+    report = members_pb2.Moved(replicas=before.shards[0].next, abandoned=is_abandoned, epoch=before.epoch)
+    assert not reported(before, report).shards[0].HasField("next")
+    later = successor(before)
+    assert reported(later, report) is later
