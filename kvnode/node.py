@@ -21,6 +21,7 @@ from kvnode.api.kv_service import KvService
 from kvnode.config.settings import Config
 from kvnode.environment import Environment
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_with
+from kvnode.runtime.disk_stall import DiskStallCheck
 from kvnode.runtime.lifecycle import Lifecycle, OnClusterMap, OnTick, Subsystem
 from kvnode.runtime.shutdown import Shutdown
 from kvnode.shard.replica import Replica
@@ -120,7 +121,7 @@ class Node:
             storage.shard_gc,
             peers.status_publisher,
             OnTick(storage.prefetcher.tick, storage.prefetcher.stop),
-            OnTick(lambda: storage.driver.check_disk_stall(stall_after, storage.prefetcher.disk_wait)),
+            DiskStallCheck(storage.driver, lambda: storage.prefetcher.disk_wait, stall_after),
             storage.clock_bound,
             storage.flusher,
             peers.delay_monitor,

@@ -165,7 +165,7 @@ class ClusterMapController(Subsystem):
         if inputs == self._needs_no_moves:
             return
         if moves := next_moves(self.map, healthy):
-            self._start_change("moves", self._change(partial(_with_moves, moves=moves)))
+            self._start_change("moves", self._change(partial(_with_moves, epoch=self.map.epoch, moves=moves)))
         else:
             self._needs_no_moves = inputs
 
@@ -502,8 +502,9 @@ class ClusterMapController(Subsystem):
                     return next_map
 
 
-def _with_moves(current: ClusterMap, moves: Any) -> ClusterMap:
-    if any(current.shards[move.shard].HasField("next") for move in moves):
+def _with_moves(current: ClusterMap, epoch: int, moves: Any) -> ClusterMap:
+    """Return the map with the moves that were planned for `epoch`. In a later map they could be unsafe."""
+    if current.epoch != epoch:
         return current
     next_map = successor(current)
     for move in moves:

@@ -80,7 +80,7 @@ class LeadershipTransfer:
             True if a transfer was started.
         """
         raft = replica.raft
-        eligible = [peer for peer in raft.progress if among is None or peer in among]
+        eligible = [peer for peer in _voting_peers(replica) if among is None or peer in among]
         candidates = self._healthy(eligible, ACTIVE) or self._healthy(eligible, RECOVERING)
         ranks = self.ranks()
         candidates.sort(key=lambda peer: ranks.get(peer, Rank()))
@@ -89,7 +89,7 @@ class LeadershipTransfer:
             for peer in candidates
             if peer != self._offered.get(replica.shard) and leader.is_caught_up(raft, peer)
         ]
-        chosen = [peer for peer in others or candidates if peer in raft.configuration.voters]
+        chosen = others or candidates
         best = [peer for peer in chosen if ranks.get(peer) == ranks.get(chosen[0])]
         successor = leader.most_advanced_follower(raft, best)
         if successor is None or not leader.start_transfer(raft, successor, self._loop.time(), within):
@@ -104,7 +104,7 @@ class LeadershipTransfer:
         Otherwise the successor could not even commit the first entry of its term, and the strong reads that
         this leader still serves would stop. Peers with a full disk are not ACTIVE, so they do not count.
         """
-        return len(self._healthy(replica.raft.progress, ACTIVE)) > len(replica.raft.voters) // 2
+        return len(self._healthy(_voting_peers(replica), ACTIVE)) > len(replica.raft.voters) // 2
 
     def _healthy(self, peers: Iterable[NodeName], state: message_pb2.NodeState) -> list[NodeName]:
         """Return those of `peers` that are healthy and in `state`."""
@@ -211,3 +211,8 @@ class LeadershipTransfer:
             await wait_for_change(
                 self._loop.create_future(), until, shards, ShardWaiters.for_leader, ShardWaiters.for_change
             )
+
+
+def _voting_peers(replica: Replica) -> list[NodeName]:
+    """Return the followers that could succeed the leader. A learner can neither lead nor help to commit."""
+    return [peer for peer in replica.raft.progress if peer in replica.raft.configuration.voters]

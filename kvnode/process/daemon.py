@@ -51,7 +51,7 @@ from kvnode.process.apply_marker import ApplyMarker
 from kvnode.process.cert_reloader import CertificateReloader
 from kvnode.process.crashes import RunMarker
 from kvnode.process.exit_codes import EXPECTED_ERRORS, OK, UNUSABLE_CONFIG, exit_code
-from kvnode.process.memory import collect_periodically, use_one_heap
+from kvnode.process.memory import INTERVAL_MIN, collect_periodically, use_one_heap
 from kvnode.process.sd_notify import SystemdNotifier
 from kvnode.process.status_line import status_line, why_not_ready
 from kvnode.process.watchdog import Watchdog, report_replay_progress
@@ -239,7 +239,7 @@ class Process:
             self._metrics.node = RunningNode(metrics, self._why_not_ready)
         loop.add_signal_handler(signal.SIGHUP, self._on_hangup)
         gc.set_threshold(ALLOCATIONS_PER_COLLECTION)
-        self._tasks.start(collect_periodically(), "garbage collection")
+        self._tasks.start(collect_periodically(random.uniform(0, INTERVAL_MIN)), "garbage collection")
         logger.info(
             "serving",
             listen=config.node.listen,

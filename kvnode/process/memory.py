@@ -31,8 +31,13 @@ def use_one_heap() -> None:
         portable.limit_to_one_heap()
 
 
-async def collect_periodically(cpu_time: Callable[[], Seconds] = time.thread_time) -> None:
-    """Run full collections until cancelled. The longer one takes, the later the next one follows."""
+async def collect_periodically(offset: Seconds, cpu_time: Callable[[], Seconds] = time.thread_time) -> None:
+    """Run full collections until cancelled. The longer one takes, the later the next one follows.
+
+    `offset` delays the first one. It must differ between nodes, or a majority that has started together also
+    pauses together.
+    """
+    await asyncio.sleep(offset)
     duration = 0.0
     while True:
         await asyncio.sleep(max(INTERVAL_MIN, duration / TIME_SHARE_MAX))

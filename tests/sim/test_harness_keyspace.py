@@ -89,3 +89,13 @@ def test_watch_response_needs_all_events_up_to_its_header(
     events = [run.history.events[2][ordinal] for ordinal in ordinals]
     run.record(WATCH, None, pb.EtcdWatchResponse(header={"revision": 2}, watch_id=1, events=events))
     assert run.rules() == rules
+
+
+@pytest.mark.parametrize(("reason", "rules"), [(watches.OVERLOADED, []), ("no reason", [watches.CANCELLED])])
+def test_valid_watch_may_be_refused_only_at_a_limit(reason: str, rules: list[str]) -> None:
+    run = Run()
+    run.record(WATCH, pb.EtcdWatchRequest(create_request={"key": b"a", "watch_id": 1}), None)
+    run.record(
+        WATCH, None, pb.EtcdWatchResponse(watch_id=-1, created=True, canceled=True, cancel_reason=reason)
+    )
+    assert run.rules() == rules

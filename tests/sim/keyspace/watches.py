@@ -21,6 +21,8 @@ PROGRESS_NOT_BEHIND = "no progress notification is behind its watch"
 CANCELLED = "an etcd watch is cancelled only for a reason"
 ALL_WATCHES = -1
 """The watch id of the answer to a progress request."""
+OVERLOADED = "etcdserver: too many requests"
+"""The end of the reason with which a node refuses a valid watch at one of its limits on watches."""
 
 
 def check_watches(history: KeyspaceHistory, calls: Sequence[Call]) -> Iterator[Violation]:
@@ -70,7 +72,11 @@ class _Stream:
         if revision > self._history.revision:
             yield PROGRESS, f"the history ends at revision {self._history.revision}"
         if response.created and response.canceled:
-            yield CANCELLED, "the request was valid"
+            if not response.cancel_reason.endswith(OVERLOADED):
+                yield CANCELLED, "the request was valid"
+            # A stream answers requests in order. The client asks again on its next stream.
+            del self._requested[next(iter(self._requested))]
+            return
         if response.created:
             request = self._requested.pop(response.watch_id)
             complete = request.start_revision - 1 if request.start_revision else revision

@@ -30,7 +30,7 @@ def test_cycle_in_the_oldest_generation_is_freed_without_any_allocations() -> No
         alive = weakref.ref(cycle)
         gc.collect()
         del cycle
-        loop.create_task(collect_periodically())
+        loop.create_task(collect_periodically(0))
         await asyncio.sleep(INTERVAL_MIN - 1)
         assert alive() is not None
         await asyncio.sleep(2)
@@ -47,14 +47,14 @@ def test_memory_that_was_freed_between_live_blocks_returns_to_the_kernel() -> No
         blocks = [b"x" * size for size in [64 * 1024] * 1024]
         del blocks[::2]
         before = psutil.Process().memory_info().rss
-        loop.create_task(collect_periodically())
+        loop.create_task(collect_periodically(0))
         await asyncio.sleep(INTERVAL_MIN + 1)
         return int(before - psutil.Process().memory_info().rss)
 
     assert run(main, seed=1) > 16 * 1024 * 1024
 
 
-@pytest.mark.parametrize(("duration", "expected"), [(0.001, [60, 120, 180]), (0.2, [60, 460, 860])])
+@pytest.mark.parametrize(("duration", "expected"), [(0.001, [65, 125, 185]), (0.2, [65, 465, 865])])
 def test_slow_collections_are_further_apart(duration: float, expected: list[int]) -> None:
     """A node with a large heap pauses longer, so it pauses less often."""
 
@@ -67,7 +67,7 @@ def test_slow_collections_are_further_apart(duration: float, expected: list[int]
             times.append(round(loop.time() - began))
             return next(readings)
 
-        loop.create_task(collect_periodically(cpu_time))
+        loop.create_task(collect_periodically(5, cpu_time))
         await asyncio.sleep(expected[-1] + 1)
         return sorted(set(times))
 

@@ -14,6 +14,7 @@ from kvnode.codec.messages import ShardAppendResult
 from kvnode.invariant import InvariantViolated
 from kvnode.protocol.raft.messages import OutgoingRequest, OutgoingResponse
 from kvnode.protocol.raft.role import Role
+from kvnode.runtime.disk_stall import DiskStallCheck
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK
 from kvnode.shard.budget import WorkMeter
 from kvnode.shard.event_buffer import EventBuffer
@@ -307,6 +308,23 @@ async def test_disk_stall_and_recovery_are_reported_to_the_replica(harness: Harn
     await harness.written()
     harness.driver.check_disk_stall(0.8)
     assert harness.replica.stalled == [True, False]
+
+
+async def test_pause_of_the_process_is_no_disk_stall(harness: Harness) -> None:
+    """Under overload, a garbage collection made leaders with healthy disks step down."""
+    await harness.turn(ready(1))
+    check = DiskStallCheck(harness.driver, lambda: 0.0, 0.8)
+
+    def tick_after(seconds: float) -> None:
+        harness.driver._writing_since -= seconds
+        check._ticked_at -= seconds
+        check.tick()
+
+    tick_after(2.0)
+    assert harness.replica.stalled == []
+    for _ in range(13):
+        tick_after(0.05)
+    assert harness.replica.stalled == [True]
 
 
 async def test_node_record_and_snapshot_mark_are_written_in_order(harness: Harness) -> None:

@@ -10,7 +10,9 @@ from kvapi.v1 import cluster_pb2, members_pb2
 from kvclient import AsyncClient
 from kvnode import cluster_version
 from kvnode.api.members_admin import MembersAdmin
+from kvnode.codec.messages import Command, TermStartCommand
 from kvnode.errors import ChangeRefused, NoLeader, OutcomeUnknown
+from kvnode.protocol.raft import leader
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.workloads.upgrade import FINISH, NEXT
 from tests.support.in_memory_cluster import InMemoryCluster, on_in_memory_cluster
@@ -94,3 +96,48 @@ async def test_partitioned_leader_does_not_report_that_nothing_needs_to_change(
     cluster.cut_off("n1")
     with pytest.raises(OutcomeUnknown):
         await admin(cluster).change(request)
+
+
+@on_simulated_cluster()
+async def test_moves_that_were_planned_for_an_older_map_are_dropped(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The plan to shrink a shard loses against a change that restores the replication factor."""
+    node = cluster.node("n1")
+    raft = node.replicas[0].raft
+    with monkeypatch.context() as patch:
+        patch.setattr(node.membership.controller, "_maybe_start_moves", lambda: None)
+        await admin(cluster).change(cluster_pb2.ChangeMembersRequest(copies=1))
+        raft.commits_paused = True
+        with pytest.raises(OutcomeUnknown):
+            await admin(cluster).change(cluster_pb2.ChangeMembersRequest(copies=3))
+    last_index = raft.log.last_index
+    await cluster.until(lambda: raft.log.last_index > last_index)
+    raft.commits_paused = False
+    await cluster.until(lambda: node.map.copies == 3)
+    epoch = node.map.epoch
+    await asyncio.sleep(1)
+    assert node.map.epoch == epoch
+
+
+@on_simulated_cluster(4, 1)
+async def test_learner_neither_hinders_a_transfer_nor_counts_for_a_majority(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = cluster.node(cluster.leader().name)
+    replica = node.replicas[0]
+    raft = replica.raft
+    await admin(cluster).change(cluster_pb2.ChangeMembersRequest(copies=4))
+    await cluster.until(lambda: raft.configuration.learners)
+    monkeypatch.setattr(node.membership.mover, "tick", lambda: None)
+    (learner,) = raft.configuration.learners
+    await cluster.until(lambda: leader.is_caught_up(raft, learner))
+    await asyncio.sleep(1)
+    transfer = node.peers.transfer
+    voter = next(peer for peer in raft.progress if peer != learner)
+    with monkeypatch.context() as patch:
+        patch.setattr(transfer, "_healthy", lambda peers, state: [peer for peer in peers if peer != voter])
+        assert not transfer.others_are_a_majority(replica)
+    # Only the learner counts as caught up during a backlog, because it receives only committed entries.
+    leader.propose(raft, [Command(hlc=replica.clock(), term_start=TermStartCommand()).encode()] * 1000)
+    assert transfer.offer(replica)
