@@ -71,14 +71,14 @@ def _copies(replica: Replica) -> int:
 
 
 def _lag_bytes(leader: Replica, name: NodeName) -> int:
-    """Return the size of the entries that a voter lacks, or `UNLIMITED` if some have been compacted."""
+    """Return the space for the entries that a voter lacks, or `UNLIMITED` if some have been compacted."""
     log = leader.raft.log
     progress = leader.raft.progress.get(name)
     if progress is None:
         return 0
     # A new leader knows no match yet, but probes from where the follower's log probably ends.
     index = progress.next - 1 if progress.mode is Mode.PROBE else progress.match
-    return log.size_bytes_after(index) if index >= log.offset else UNLIMITED
+    return log.size_bytes_after(index) * _copies(leader) if index >= log.offset else UNLIMITED
 
 
 class FileGrowth:
@@ -457,6 +457,9 @@ class Space:
                     self._on_overrun(replica)
                     return count
             self._growth_room_bytes -= size_bytes
+            if self.report.headroom_bytes:
+                # A leader stops counting an entry when it is acknowledged, which may be before the next tick.
+                self.report.headroom_bytes = max(1, self.report.headroom_bytes - size_bytes)
             if is_committed:
                 self._backlog_room_bytes -= size_bytes + self.usage.page_bytes
         return len(entries)

@@ -224,7 +224,8 @@ class SimNode:
             self._bootstrap(environment, new.uid)
             return
         except (PowerCut, DiskFailed, OutOfSpace, WrongCluster, Corrupt, InvariantViolated) as error:
-            if isinstance(error, OutOfSpace):
+            # An injected failure can wait for the first write of a node that joins after the healing.
+            if isinstance(error, (OutOfSpace, DiskFailed)):
                 world.outside(0.5, self.start)
             elif isinstance(error, Corrupt) and self.damage:
                 world.counts["corruption detected"] += 1
