@@ -11,6 +11,7 @@ import pytest
 
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, errors
+from kvnode.runtime.space import _lag_bytes
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.etcd.caller import create
 from tests.sim.directed.space.test_large_deletes import DISK_SIZE_BYTES, KIB, VALUE, shrink
@@ -222,3 +223,24 @@ async def test_follower_counts_the_history_of_the_entries_that_it_has_not_applie
     capacity = storage.space.capacity
     stored_bytes = 2 * replica.raft.log.size_bytes_after(replica.applied)
     assert capacity.limit_bytes < stored_bytes < capacity.limit_bytes + capacity.reserve_bytes // 2
+
+
+@on_simulated_cluster()
+async def test_every_entry_counts_with_its_history_in_the_report_or_in_the_lag_of_a_follower(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The leader otherwise admits writes that use up the follower's reserve."""
+    cluster.nodes["n3"].limit_disk(DISK_SIZE_BYTES)
+    etcd = await create(cluster)
+    await asyncio.sleep(1)
+    space = cluster.node("n3").storage.space
+    before = space.report.headroom_bytes
+    assert before > 4 * len(VALUE)
+    cluster.node("n3").lifecycle._subsystems = []
+    await etcd.call("Put", key=b"taken", value=VALUE)
+    leader = cluster.node("n1").replicas[0]
+    await cluster.until(lambda: _lag_bytes(leader, "n3") == 0)
+    assert space.report.headroom_bytes <= before - 2 * len(VALUE)
+    cluster.cut_off("n3")
+    await etcd.call("Put", key=b"lacking", value=VALUE)
+    assert _lag_bytes(leader, "n3") >= 2 * len(VALUE)
