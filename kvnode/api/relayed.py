@@ -55,7 +55,7 @@ class RelayedMethods:
         request: ReadIndexRequest = _parse(ReadIndexRequest.decode, message)
         _start(
             ConfirmReadIndex(
-                self._kv.services, RequestContext(self._deadline_of(call)), call.sender, request
+                self._kv.services, RequestContext(self._deadline_of(call), 1), call.sender, request
             ),
             call,
         )

@@ -96,7 +96,8 @@ class Participants:
         label = METHODS[type(request)].label
         timeline = self.recorder.begin(label, STRONG, None, parent) if label else UNTIMED
         now = self._services.driver.time()
-        context = RequestContext(now + time_to_serve(min(self.vote_within, deadline - now)), 0, timeline)
+        # The request counts as forwarded, because its sender must retry it. Only the sender can change nodes.
+        context = RequestContext(now + time_to_serve(min(self.vote_within, deadline - now)), 1, timeline)
         if isinstance(request, CollectRequest):
             return _Collect(self._services, context, self, request)
         return _Step(self._services, context, self, request)

@@ -13,6 +13,7 @@ import pytest
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode.codec.messages import RelayRequest
+from kvnode.errors import NotLeader
 from kvnode.node import Node
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.transactions.decisions import FORGET_AFTER
@@ -186,3 +187,14 @@ async def test_cancelled_forwarded_put_frees_its_place_in_the_lock_queue(nodes: 
     locks.claims.release(leader.replicas[0], holder)
     await asyncio.sleep(0.1)
     assert not (await serve(leader.kv, kv_pb2.GetRequest(key=key))).found
+
+
+@on_in_memory_cluster
+async def test_follower_refuses_a_relayed_read_index_at_once(nodes: InMemoryCluster) -> None:
+    """Only the sender can find the leader, so a retry on the follower would merely delay it."""
+    sender, follower = (node for node in nodes.nodes.values() if node is not nodes.leader(0))
+    outcome: asyncio.Future[object] = nodes.loop.create_future()
+    began = nodes.loop.time()
+    sender.peers.relay.call(name_of(follower), "ReadIndex", b"", began + 5, outcome.set_result)
+    assert isinstance(await outcome, NotLeader)
+    assert nodes.loop.time() - began < 0.1
