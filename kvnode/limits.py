@@ -93,6 +93,13 @@ TRANSACTION_OUTCOMES_PER_SHARD_MAX = 16_384
 
 Dropping an older one advances the shard's GC threshold for transactions.
 """
+EARLY_COMMIT_DISTANCE_MAX = 256
+"""The log entries by which the anchor's vote may follow its oldest undecided one, for an early commit.
+
+A shard therefore keeps about this many early commits of each anchor at most.
+"""
+EARLY_COMMIT_RESPONSE_SIZE_BYTES_MAX = 2 * 1024
+"""The size of the response that each participant keeps with an early commit."""
 TRANSACTION_WAITING_EVENTUAL_MAX = 4_096
 TRANSACTION_WAITING_EVENTUAL_SIZE_BYTES_MAX = 16 * 1024 * 1024
 """The eventual writes of a shard that are blocked by transactions.

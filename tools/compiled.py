@@ -210,6 +210,7 @@ SERVER = (
     "kvnode/storage/store_reader.py",
     "kvnode/storage/wal.py",
     "kvnode/storage/wal_index.py",
+    "kvnode/transactions/collect.py",
     "kvnode/transactions/coordinators.py",
     "kvnode/transactions/decisions.py",
     "kvnode/transactions/participants.py",

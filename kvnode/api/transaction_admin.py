@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 
 from kvapi.v1 import cluster_pb2, two_phase_commit_pb2
 from kvnode.api.validation.kv import check_shard
@@ -121,7 +122,8 @@ class TransactionAdmin:
 
     @staticmethod
     def _ended(replica: Replica, only: Txn | None) -> Iterator[cluster_pb2.TransactionInfo]:
-        for txn, outcome in replica.machine.transactions.ended.items():
+        transactions = replica.machine.transactions
+        for txn, outcome in chain(transactions.ended.items(), transactions.early_commits.items()):
             if only in (None, txn):
                 yield cluster_pb2.TransactionInfo(
                     transaction_id=str(txn),

@@ -35,6 +35,7 @@ from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.placement.cluster_map import REMOVE, ClusterMap
 from kvnode.protocol.two_phase_commit.messages import COMMITTED, FAILED
+from kvnode.protocol.two_phase_commit.participant import branch_of_votes
 from kvnode.routing.proposer import Proposer
 from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.tasks import BackgroundTasks
@@ -164,16 +165,20 @@ class BackupCoordinator(Subsystem):
         found: dict[Txn, list[backup_peer_pb2.SnapshotVote]] = {}
         for vote in votes:
             found.setdefault(Txn(vote.transaction.start, vote.transaction.id), []).append(vote)
-        complete = {txn: own for txn, own in found.items() if len(own) == own[0].participants}
-        outcomes = await asyncio.gather(*map(self._outcome_of, complete, complete.values()))
+        complete = {
+            txn: self._outcome_of(txn, own[0].anchor, succeeded)
+            for txn, own in found.items()
+            if (succeeded := branch_of_votes([vote.matched for vote in own], own[0].participants)) is not None
+        }
+        outcomes = await asyncio.gather(*complete.values())
         return [commit_of(txn, end) for txn, end in zip(complete, outcomes, strict=True) if end.committed]
 
-    async def _outcome_of(self, txn: Txn, votes: list[backup_peer_pb2.SnapshotVote]) -> TxnOutcome:
+    async def _outcome_of(self, txn: Txn, anchor: Shard, succeeded: bool) -> TxnOutcome:
         try:
-            decision = await self.decision_of(txn, votes[0].anchor)
+            decision = await self.decision_of(txn, anchor)
         except NoSpace:
             # A full disk must not prevent a backup. After a crash at this moment, a push would commit too.
-            return TxnOutcome(True, all(vote.matched for vote in votes), self.hlc_now())
+            return TxnOutcome(True, succeeded, self.hlc_now())
         if decision.state == FAILED:
             raise Unavailable(f"the outcome of transaction {txn} is no longer known; retry the backup")
         return TxnOutcome(decision.state == COMMITTED, decision.succeeded, decision.committed_at)

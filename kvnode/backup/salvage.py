@@ -32,6 +32,7 @@ from kvnode.membership.replayed_log import (
     transaction_losses,
 )
 from kvnode.protocol.raft.log import RaftLog
+from kvnode.protocol.two_phase_commit.participant import branch_of_votes
 from kvnode.runtime.wal_replay import Identity, Recovered
 from kvnode.shard.expiry import EXPIRING, LEASED
 from kvnode.shard.failed_entry import MarkEntry, command_name, describe_entry, failure_in
@@ -178,11 +179,11 @@ class Salvage:
         for replayed in self._shards.values():
             for txn, vote in replayed.machine.transactions.prepared.items():
                 votes.setdefault(txn, []).append(vote)
-        return {
-            txn: TxnOutcome(True, all(vote.matched for vote in found), now)
+        branches = {
+            txn: branch_of_votes([vote.matched for vote in found], len(found[0].command.participants))
             for txn, found in votes.items()
-            if len(found) == len(found[0].command.participants)
         }
+        return {txn: TxnOutcome(True, branch, now) for txn, branch in branches.items() if branch is not None}
 
     def _replay_best_log(self, shard: Shard, sources: Sequence[SurvivingDataDir]) -> _Replayed | None:
         logs: list[tuple[RaftLog, SurvivingDataDir]] = []

@@ -11,7 +11,7 @@ from kvapi.v1.backup_peer_pb2 import CommittedTransaction, SnapshotVote
 from kvapi.v1.keyspaces_pb2 import KeyspaceInfo
 from kvapi.v1.two_phase_commit_pb2 import TransactionId
 from kvcommon.backup_format import optional_columns
-from kvnode.shard.evaluate import Write, effects_of
+from kvnode.shard.evaluate import effects_of
 from kvnode.shard.keyspace.history import DROPPING, Keyspace
 from kvnode.shard.keyspace.leases import split_lease_name
 from kvnode.shard.row_layout import DATA
@@ -35,8 +35,9 @@ def commit_of(txn: Txn, end: TxnOutcome) -> CommittedTransaction:
 
 
 def commits_of(state: StateMachine) -> list[CommittedTransaction]:
-    """Return the commits that this shard anchors and that a participant may still lack (invariant 10)."""
-    return [commit_of(txn, end) for txn, end in state.transactions.unresolved_commits.items()]
+    """Return the commits that this shard has applied and that another may still lack (invariant 10)."""
+    commits = state.transactions.unresolved_commits | state.transactions.early_commits
+    return [commit_of(txn, end) for txn, end in commits.items()]
 
 
 def votes_of(state: StateMachine) -> list[SnapshotVote]:
@@ -149,12 +150,12 @@ class ShardSnapshot:
         self, commits: Iterable[CommittedTransaction]
     ) -> Iterable[tuple[bytes, Version]]:
         written: dict[bytes, Version] = {}
-        for commit in commits:
-            txn = Txn(commit.transaction.start, commit.transaction.id)
+        by_txn = {Txn(commit.transaction.start, commit.transaction.id): commit for commit in commits}
+        for txn, commit in by_txn.items():  # Several shards may report one commit.
             index, effects = self._staged.get((txn, commit.succeeded), (0, []))
             for effect in effects:
                 if effect.key.startswith(self._prefix):
-                    written[DATA + effect.key] = _written_version(effect, index, commit.committed_at)
+                    written[DATA + effect.key] = effect.staged_version(index, commit.committed_at)
                     self._count(
                         (effect.old is not None and effect.old.value is not None) - (effect.value is not None)
                     )
@@ -216,20 +217,3 @@ def _saved_info(keyspace: Keyspace) -> KeyspaceInfo:
         revision=info.revision,
         compacted=info.compacted,
     )
-
-
-def _written_version(effect: Write, revision: int, hlc: int) -> Version:
-    """Return the version that a prepared transaction writes.
-
-    Its revision in a keyspace stays 0, and the restore assigns an unused one. Any guess could be a revision
-    at which a client of the lost cluster has seen another value.
-    """
-    old = effect.old
-    expires, lease = effect.lifetime
-    created, version = (
-        (old.create_revision, old.version + 1) if old and old.value is not None else (revision, 1)
-    )
-    hlc = max(hlc, old.hlc + 1 if old else 0)
-    new = Version(revision, created, version, hlc, revision, "", 0, effect.value, expires, lease)
-    new.keyspace_create_revision = old.keyspace_create_revision if old else 0
-    return new

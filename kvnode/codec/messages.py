@@ -5524,7 +5524,7 @@ class PrepareCommand(protobuf.Message):
 class DecideCommand(protobuf.Message):
     """The message `kvapi.v1.DecideCommand`."""
 
-    __slots__ = ("commit", "forget", "response", "succeeded", "transaction")
+    __slots__ = ("commit", "committed_at", "forget", "response", "succeeded", "transaction")
     TRANSACTION_FIELD: Final = 1
     FORGET_FIELD: Final = 5
 
@@ -5536,12 +5536,14 @@ class DecideCommand(protobuf.Message):
         succeeded: bool = False,
         response: bytes = b"",
         forget: list[TransactionId] | None = None,
+        committed_at: int = 0,
     ) -> None:
         self.transaction = transaction
         self.commit = commit
         self.succeeded = succeeded
         self.response = response
         self.forget: list[TransactionId] = [] if forget is None else forget
+        self.committed_at = committed_at
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -5555,6 +5557,8 @@ class DecideCommand(protobuf.Message):
             protobuf.write_blob(out, 4, self.response)
         for forget_item in self.forget:
             protobuf.write_blob(out, 5, forget_item.encode())
+        if self.committed_at:
+            protobuf.write_fixed64(out, 6, self.committed_at)
         return out.getvalue()
 
     @staticmethod
@@ -5582,6 +5586,62 @@ class DecideCommand(protobuf.Message):
                 decoded.response = reader.blob()
             elif tag == 42:
                 decoded.forget.append(TransactionId.read(reader, reader.enter()))
+            elif tag == 49:
+                decoded.committed_at = reader.fixed64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EarlyCommit(protobuf.Message):
+    """The message `kvapi.v1.EarlyCommit`."""
+
+    __slots__ = ("anchor", "anchor_vote", "decided_up_to", "response")
+
+    def __init__(
+        self, *, anchor: int = 0, anchor_vote: int = 0, decided_up_to: int = 0, response: bytes = b""
+    ) -> None:
+        self.anchor = anchor
+        self.anchor_vote = anchor_vote
+        self.decided_up_to = decided_up_to
+        self.response = response
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.anchor:
+            protobuf.write_uint32(out, 1, self.anchor)
+        if self.anchor_vote:
+            protobuf.write_uint64(out, 2, self.anchor_vote)
+        if self.decided_up_to:
+            protobuf.write_uint64(out, 3, self.decided_up_to)
+        if len(self.response):
+            protobuf.write_blob(out, 4, self.response)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EarlyCommit:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EarlyCommit.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(two_phase_commit_pb2.EarlyCommit, data, parts_max)
+        return EarlyCommit.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EarlyCommit:
+        """Read the message that extends to the offset `end`."""
+        decoded = EarlyCommit()
+        while reader.at < end:
+            tag = reader.tag()
+            if tag == 8:
+                decoded.anchor = reader.uint32()
+            elif tag == 16:
+                decoded.anchor_vote = reader.uint64()
+            elif tag == 24:
+                decoded.decided_up_to = reader.uint64()
+            elif tag == 34:
+                decoded.response = reader.blob()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -5591,8 +5651,9 @@ class DecideCommand(protobuf.Message):
 class ResolveCommand(protobuf.Message):
     """The message `kvapi.v1.ResolveCommand`."""
 
-    __slots__ = ("commit", "committed_at", "succeeded", "transaction", "unless_voted")
+    __slots__ = ("commit", "committed_at", "early", "succeeded", "transaction", "unless_voted")
     TRANSACTION_FIELD: Final = 1
+    EARLY_FIELD: Final = 6
 
     def __init__(
         self,
@@ -5602,12 +5663,14 @@ class ResolveCommand(protobuf.Message):
         succeeded: bool = False,
         committed_at: int = 0,
         unless_voted: bool = False,
+        early: EarlyCommit | None = None,
     ) -> None:
         self.transaction = transaction
         self.commit = commit
         self.succeeded = succeeded
         self.committed_at = committed_at
         self.unless_voted = unless_voted
+        self.early = early
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -5621,6 +5684,8 @@ class ResolveCommand(protobuf.Message):
             protobuf.write_fixed64(out, 4, self.committed_at)
         if self.unless_voted:
             protobuf.write_boolean(out, 5, self.unless_voted)
+        if self.early is not None:
+            protobuf.write_blob(out, 6, self.early.encode())
         return out.getvalue()
 
     @staticmethod
@@ -5648,6 +5713,8 @@ class ResolveCommand(protobuf.Message):
                 decoded.committed_at = reader.fixed64()
             elif tag == 40:
                 decoded.unless_voted = reader.boolean()
+            elif tag == 50 and decoded.early is None:
+                decoded.early = EarlyCommit.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -7481,8 +7548,9 @@ class Command(protobuf.Message):
 class EndedTransaction(protobuf.Message):
     """The message `kvapi.v1.EndedTransaction`."""
 
-    __slots__ = ("committed", "committed_at", "number", "succeeded", "transaction", "unresolved")
+    __slots__ = ("committed", "committed_at", "early", "number", "succeeded", "transaction", "unresolved")
     TRANSACTION_FIELD: Final = 1
+    EARLY_FIELD: Final = 7
 
     def __init__(
         self,
@@ -7493,6 +7561,7 @@ class EndedTransaction(protobuf.Message):
         committed_at: int = 0,
         unresolved: list[int] | None = None,
         number: int = 0,
+        early: EarlyCommit | None = None,
     ) -> None:
         self.transaction = transaction
         self.committed = committed
@@ -7500,6 +7569,7 @@ class EndedTransaction(protobuf.Message):
         self.committed_at = committed_at
         self.unresolved: list[int] = [] if unresolved is None else unresolved
         self.number = number
+        self.early = early
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -7514,6 +7584,8 @@ class EndedTransaction(protobuf.Message):
         protobuf.write_packed(out, 5, self.unresolved)
         if self.number:
             protobuf.write_uint64(out, 6, self.number)
+        if self.early is not None:
+            protobuf.write_blob(out, 7, self.early.encode())
         return out.getvalue()
 
     @staticmethod
@@ -7543,6 +7615,8 @@ class EndedTransaction(protobuf.Message):
                 reader.packed(decoded.unresolved, protobuf.UINT32_MAX)
             elif tag == 48:
                 decoded.number = reader.uint64()
+            elif tag == 58 and decoded.early is None:
+                decoded.early = EarlyCommit.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -7824,7 +7898,16 @@ class CollectResponse(protobuf.Message):
 class DecideRequest(protobuf.Message):
     """The message `kvapi.v1.DecideRequest`."""
 
-    __slots__ = ("anchor", "commit", "message", "request", "response", "succeeded", "transaction")
+    __slots__ = (
+        "anchor",
+        "commit",
+        "committed_at",
+        "message",
+        "request",
+        "response",
+        "succeeded",
+        "transaction",
+    )
     MESSAGE_FIELD: Final = 1
     TRANSACTION_FIELD: Final = 2
     REQUEST_FIELD: Final = 6
@@ -7839,6 +7922,7 @@ class DecideRequest(protobuf.Message):
         succeeded: bool = False,
         request: RequestId | None = None,
         response: bytes = b"",
+        committed_at: int = 0,
     ) -> None:
         self.message = message
         self.transaction = transaction
@@ -7847,6 +7931,7 @@ class DecideRequest(protobuf.Message):
         self.succeeded = succeeded
         self.request = request
         self.response = response
+        self.committed_at = committed_at
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -7864,6 +7949,8 @@ class DecideRequest(protobuf.Message):
             protobuf.write_blob(out, 6, self.request.encode())
         if len(self.response):
             protobuf.write_blob(out, 7, self.response)
+        if self.committed_at:
+            protobuf.write_fixed64(out, 8, self.committed_at)
         return out.getvalue()
 
     @staticmethod
@@ -7895,6 +7982,8 @@ class DecideRequest(protobuf.Message):
                 decoded.request = RequestId.read(reader, reader.enter())
             elif tag == 58:
                 decoded.response = reader.blob()
+            elif tag == 65:
+                decoded.committed_at = reader.fixed64()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -8189,9 +8278,10 @@ class PrepareResponse(protobuf.Message):
 class ResolveRequest(protobuf.Message):
     """The message `kvapi.v1.ResolveRequest`."""
 
-    __slots__ = ("commit", "committed_at", "message", "shard", "succeeded", "transaction")
+    __slots__ = ("commit", "committed_at", "early", "message", "shard", "succeeded", "transaction")
     MESSAGE_FIELD: Final = 1
     TRANSACTION_FIELD: Final = 2
+    EARLY_FIELD: Final = 7
 
     def __init__(
         self,
@@ -8202,6 +8292,7 @@ class ResolveRequest(protobuf.Message):
         commit: bool = False,
         succeeded: bool = False,
         committed_at: int = 0,
+        early: EarlyCommit | None = None,
     ) -> None:
         self.message = message
         self.transaction = transaction
@@ -8209,6 +8300,7 @@ class ResolveRequest(protobuf.Message):
         self.commit = commit
         self.succeeded = succeeded
         self.committed_at = committed_at
+        self.early = early
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -8224,6 +8316,8 @@ class ResolveRequest(protobuf.Message):
             protobuf.write_boolean(out, 5, self.succeeded)
         if self.committed_at:
             protobuf.write_fixed64(out, 6, self.committed_at)
+        if self.early is not None:
+            protobuf.write_blob(out, 7, self.early.encode())
         return out.getvalue()
 
     @staticmethod
@@ -8253,6 +8347,8 @@ class ResolveRequest(protobuf.Message):
                 decoded.succeeded = reader.boolean()
             elif tag == 49:
                 decoded.committed_at = reader.fixed64()
+            elif tag == 58 and decoded.early is None:
+                decoded.early = EarlyCommit.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -8361,7 +8457,16 @@ class TransactionStatusRequest(protobuf.Message):
 class TransactionStatusResponse(protobuf.Message):
     """The message `kvapi.v1.TransactionStatusResponse`."""
 
-    __slots__ = ("committed_at", "layout", "message", "participants", "state", "succeeded", "vote")
+    __slots__ = (
+        "committed_at",
+        "layout",
+        "message",
+        "participants",
+        "response",
+        "state",
+        "succeeded",
+        "vote",
+    )
     MESSAGE_FIELD: Final = 1
     VOTE_FIELD: Final = 5
     LAYOUT_FIELD: Final = 7
@@ -8376,6 +8481,7 @@ class TransactionStatusResponse(protobuf.Message):
         vote: PrepareResponse | None = None,
         participants: list[int] | None = None,
         layout: ResponseLayout | None = None,
+        response: bytes = b"",
     ) -> None:
         self.message = message
         self.state = state
@@ -8384,6 +8490,7 @@ class TransactionStatusResponse(protobuf.Message):
         self.vote = vote
         self.participants: list[int] = [] if participants is None else participants
         self.layout = layout
+        self.response = response
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -8400,6 +8507,8 @@ class TransactionStatusResponse(protobuf.Message):
         protobuf.write_packed(out, 6, self.participants)
         if self.layout is not None:
             protobuf.write_blob(out, 7, self.layout.encode())
+        if len(self.response):
+            protobuf.write_blob(out, 8, self.response)
         return out.getvalue()
 
     @staticmethod
@@ -8431,6 +8540,8 @@ class TransactionStatusResponse(protobuf.Message):
                 reader.packed(decoded.participants, protobuf.UINT32_MAX)
             elif tag == 58 and decoded.layout is None:
                 decoded.layout = ResponseLayout.read(reader, reader.enter())
+            elif tag == 66:
+                decoded.response = reader.blob()
             else:
                 raise UnusualEncoding
         reader.leave(end)

@@ -1,6 +1,9 @@
 """The lock queue of each shard, and the claims of transactions whose prepares are not applied yet.
 
 These are the steps of `lock_wait_queue` that never wait. They are separate because they are compiled.
+
+An entry need not wait for a transaction whose release is ahead of it in the log. This only saves time: the
+state machine checks the locks again when it applies the entry.
 """
 
 from __future__ import annotations
@@ -9,11 +12,14 @@ from bisect import bisect_left
 from typing import Final
 
 from kvnode import limits
+from kvnode.codec.messages import ResolveCommand
 from kvnode.protocol.two_phase_commit.lock_queue import LockQueue, Waiter
 from kvnode.protocol.two_phase_commit.locks import WORK_COUNTED_MIN, Locks, LockTable
 from kvnode.runtime.waiters import resolve
 from kvnode.runtime.work_queue import WorkQueue
+from kvnode.shard.evaluate import effects_of, written_keys
 from kvnode.shard.replica import Replica
+from kvnode.shard.version import Version
 from kvnode.types import Shard, Txn
 
 _CLAIM_WORK: Final = 4
@@ -32,17 +38,48 @@ class ShardQueue:
         self.queue = LockQueue()
         self.claims = LockTable()
         """The locks promised to dequeued transactions whose prepares are not applied yet."""
+        self.releasing: dict[Txn, ResolveCommand | None] = {}
+        """The transactions whose outcome is proposed but not applied. None stands for a decision."""
         self.waiters = limits.SharedLimit("requests are waiting for locks", shard=replica.shard)
         """The count of queued requests and of reads that wait for a transaction to finish."""
 
     def conflicts(self, wanted: Locks, me: Txn | None) -> tuple[Txn, ...]:
         """Return the transactions other than `me` whose locks or claims conflict with `wanted`."""
         locks = self.replica.machine.transactions.locks
-        held = locks.conflicts(wanted, me)
+        held = self._holders(wanted, me)
         claimed = self.claims.conflicts(wanted, me)
         if work := locks.take_work() + self.claims.take_work():
             self._work_queue.charge_locks(work)
         return held + claimed if claimed else held
+
+    def _holders(self, wanted: Locks, me: Txn | None) -> tuple[Txn, ...]:
+        holders = self.replica.machine.transactions.locks.conflicts(wanted, me)
+        # A read queues under a priority without an id. It takes no entry, so it must see the release applied.
+        if holders and self.releasing and (me is None or len(me.id)):
+            return tuple([txn for txn in holders if txn not in self.releasing])
+        return holders
+
+    def on_release_proposed(self, txn: Txn, command: ResolveCommand | None) -> None:
+        """Let the writes that wait for the transaction follow its last entry, which is in the log now."""
+        self.releasing[txn] = command
+        self.wake()
+
+    def committed_version(self, key: bytes) -> Version | None:
+        """Return the version that a proposed resolution gives the locked key, if there is one.
+
+        The transaction's commit is certain even if that entry is lost. This does not hold for a decision.
+        """
+        machine = self.replica.machine
+        transactions = machine.transactions
+        for txn in transactions.locks.conflicts(Locks(reads=(key,))):
+            command = self.releasing.get(txn)
+            if command is not None and command.commit:
+                prepared = transactions.prepared[txn]
+                branch = prepared.part.then if command.succeeded else prepared.part.otherwise
+                operations = [operation for operation in branch if key in written_keys([operation])]
+                for write in effects_of(operations, machine, {}):
+                    return write.staged_version(prepared.index, command.committed_at)
+        return None
 
     def count_ahead(self, wanted: Locks) -> int:
         """Count the waiting transactions that conflict with `wanted`."""
@@ -83,13 +120,13 @@ class ShardQueue:
         locks = self.replica.machine.transactions.locks
         if waiter.blocker is not None:
             txn, held = waiter.blocker
-            if locks.held(txn) is held or self.claims.held(txn) is held:
+            if (locks.held(txn) is held and txn not in self.releasing) or self.claims.held(txn) is held:
                 return False
         if not self._work_queue.has_room_for_locks:
             self._defer_wake()
             return False
         table = locks
-        holders = locks.conflicts(waiter.wanted, waiter.me)
+        holders = self._holders(waiter.wanted, waiter.me)
         if not holders:
             table = self.claims
             holders = table.conflicts(waiter.wanted, waiter.me)
@@ -200,6 +237,12 @@ class LockClaims:
     def has_claim(self, replica: Replica, me: Txn) -> bool:
         """Return True if the transaction has a claim in this shard."""
         return me in self.queue_of(replica).claims
+
+    def on_release_ended(self, replica: Replica, txn: Txn) -> None:
+        """Undo `ShardQueue.on_release_proposed`, because the entry was applied or may be lost."""
+        shard_queue = self.queues.get(replica.shard)
+        if shard_queue is not None:
+            shard_queue.releasing.pop(txn, None)
 
     def release(self, replica: Replica, me: Txn) -> None:
         """Release the transaction's claim, because its prepare was applied or will not be proposed."""

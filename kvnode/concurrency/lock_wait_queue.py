@@ -239,23 +239,6 @@ class LockWaitQueue:
             return None
         return min((transactions.prepared[txn].index for txn in self._writers(replica, wanted)), default=None)
 
-    async def until_unlocked(
-        self, replica: Replica, wanted: Locks, rounds_max: int, context: RequestContext
-    ) -> bool:
-        """Wait until nothing in `wanted` is write-locked.
-
-        Return False if it is still locked after `rounds_max` wake-ups or at the deadline.
-        """
-        context.timeline.enter(LOCK_WAIT)
-        await self._until_room(context)
-        for _ in range(rounds_max):
-            if not self._writers(replica, wanted) or self._loop.time() >= context.deadline:
-                break
-            await self._until_release(replica, context)
-            await self._until_room(context)
-        context.timeline.enter(REPLY)
-        return not self._writers(replica, wanted)
-
     # ---- waiting -------------------------------------------------------------------------------------------
 
     async def _until_room(self, context: RequestContext) -> None:

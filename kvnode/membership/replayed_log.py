@@ -45,7 +45,11 @@ class ReplayedLog:
         self.machine = StateMachine(table)
         transactions = self.machine.transactions
         self.votes = {txn: vote.command for txn, vote in transactions.prepared.items()}
-        self.outcomes: dict[Txn, TxnOutcome] = {**transactions.ended, **transactions.unresolved_commits}
+        self.outcomes: dict[Txn, TxnOutcome] = {
+            **transactions.ended,
+            **transactions.unresolved_commits,
+            **transactions.early_commits,
+        }
         self.hlc: Hlc = 0
         for index in range(log.first_index, log.last_index + 1):
             if mark is not None:

@@ -185,7 +185,9 @@ def _completions(
             continue
         name = id_of(txn)
         if vote.command.anchor == shard:
-            decide = DecideCommand(transaction=name, commit=True, succeeded=end.succeeded)
+            decide = DecideCommand(
+                transaction=name, commit=True, succeeded=end.succeeded, committed_at=end.committed_at
+            )
             yield Command(hlc=hlc, decide=decide)
         else:
             resolve = ResolveCommand(

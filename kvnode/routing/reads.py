@@ -14,6 +14,7 @@ from kvnode.routing.responses import add_text
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import DATA, RowSet
+from kvnode.shard.version import Version
 from kvnode.types import SESSION, STRONG, NodeName
 
 SESSION_WAIT_SHARE: Final = 0.5
@@ -62,11 +63,14 @@ class ShardRead(Operation):
         elif isinstance(plan, WaitForLeader):
             self.wait_for_leader(plan)
         elif isinstance(plan, WaitForWriter):
-            self.wait(
-                partial(services.locks.until_readable, plan.replica, plan.keys, plan.index, self.context)
-            )
+            self.wait_for_writer(plan)
         else:
             self._wait_for_session(plan.replica)
+
+    def wait_for_writer(self, plan: WaitForWriter) -> None:
+        """Wait until the transactions that write the keys are resolved, and then plan again."""
+        locks = self.services.locks
+        self.wait(partial(locks.until_readable, plan.replica, plan.keys, plan.index, self.context))
 
     def _wait_for_session(self, replica: Replica) -> None:
         self.read.has_waited_for_session = True
@@ -139,12 +143,32 @@ class Get(ShardRead):
         """Return the key's row."""
         return [DATA + self._request.key]
 
+    def wait_for_writer(self, plan: WaitForWriter) -> None:
+        """Respond with the transaction's write if its commit is certain, and otherwise wait for it."""
+        services = self.services
+        staged: Version | None = None
+        if (
+            self.read.consistency == STRONG
+            and services.work_queue.has_room
+            and not services.prefetcher.is_cold
+        ):
+            staged = services.locks.claims.queue_of(plan.replica).committed_version(self._request.key)
+        if staged is None:
+            super().wait_for_writer(plan)
+        else:
+            self._respond(plan.replica, staged)
+
     def serve(self, replica: Replica) -> None:
         """Respond with the key's value."""
+        self._respond(replica, None)
+
+    def _respond(self, replica: Replica, staged: Version | None) -> None:
         request = self._request
         if request.turn is not None:
             self.services.contention.prolong(request.key, request.turn.transaction)
-        response = self.services.responses.get(replica, request.session, request.key, request.consistency)
+        response = self.services.responses.get(
+            replica, request.session, request.key, request.consistency, staged
+        )
         if request.text:
             add_text(response, request.key)
         self.finish(response.encode())

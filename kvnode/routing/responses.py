@@ -11,9 +11,10 @@ from kvnode.protocol.failure_detection.degradation import Degradation
 from kvnode.protocol.raft.role import Role
 from kvnode.routing import session
 from kvnode.routing.shard_map import ShardMap
-from kvnode.shard.read import read_key
+from kvnode.shard.read import read_key, visible_version
 from kvnode.shard.replica import Replica
 from kvnode.shard.superseded import operation_id
+from kvnode.shard.version import Version
 from kvnode.types import EVENTUAL, SESSION, STRONG, Hlc, Index, NodeName, Origin, Seconds
 
 LEADER: Final[int] = kv_pb2.ROLE_LEADER
@@ -79,9 +80,16 @@ class Responses:
         """Return the id of the eventual write that the replica has accepted with this sequence number."""
         return operation_id(replica.shard, replica.me, sequence) + self._map.operation_suffix
 
-    def get(self, replica: Replica, token: bytes, key: bytes, consistency: int) -> GetResponse:
-        """Read a key from a replica that may serve the read."""
-        seen = read_key(replica, key, tentative=consistency in (EVENTUAL, SESSION))
+    def get(
+        self, replica: Replica, token: bytes, key: bytes, consistency: int, staged: Version | None = None
+    ) -> GetResponse:
+        """Read a key from a replica that may serve the read. `staged` replaces the stored version."""
+        tentative = consistency in (EVENTUAL, SESSION)
+        seen = (
+            read_key(replica, key, tentative)
+            if staged is None
+            else visible_version(replica, key, staged, False)
+        )
         if seen is None:
             return GetResponse(served=self.served(replica, consistency, token))
         version = seen.version

@@ -34,7 +34,7 @@ from kvnode.shard.budget import Budget, WorkMeter, copy_cost, too_much_work, wri
 from kvnode.shard.counters import added, number_of
 from kvnode.shard.expiry import Expiry
 from kvnode.shard.version import Version
-from kvnode.types import Index
+from kvnode.types import Hlc, Index
 
 EQUAL: Final[int] = kv_pb2.COMPARE_OPERATOR_EQUAL
 NOT_EQUAL: Final[int] = kv_pb2.COMPARE_OPERATOR_NOT_EQUAL
@@ -113,6 +113,22 @@ class Write:
         self.value = value
         self.old = old
         self.lifetime = lifetime
+
+    def staged_version(self, revision: Index, hlc: Hlc) -> Version:
+        """Return the version that the write of a prepared transaction creates when it is applied.
+
+        Its revision in a keyspace stays 0, and a restore assigns an unused one. Any guess could be a revision
+        at which a client of the lost cluster has seen another value.
+        """
+        old = self.old
+        expires, lease = self.lifetime
+        existed = old is not None and old.value is not None
+        created = old.create_revision if old is not None and existed else revision
+        number = old.version + 1 if old is not None and existed else 1
+        hlc = max(hlc, old.hlc + 1 if old else 0)
+        new = Version(revision, created, number, hlc, revision, "", 0, self.value, expires, lease)
+        new.keyspace_create_revision = old.keyspace_create_revision if old else 0
+        return new
 
 
 def _version_of(key: bytes, state: State, known: Versions) -> Version | None:

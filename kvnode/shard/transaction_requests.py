@@ -93,12 +93,13 @@ def decide(request: DecideRequest, machine: StateMachine) -> Steps[DecideRespons
     """
     txn = txn_of(request.transaction)
     transactions = machine.transactions
-    ended = transactions.ended.get(txn) or transactions.unresolved_commits.get(txn)
+    ended = transactions.recorded(txn)
     command = DecideCommand(
         transaction=request.transaction,
         commit=request.commit,
         succeeded=request.succeeded,
         response=request.response,
+        committed_at=request.committed_at,
     )
     decision = Decision(ended) if ended else _expect((yield Command(decide=command)), Decision)
     if decision.forgotten:
@@ -139,12 +140,15 @@ def status(request: TransactionStatusRequest, machine: StateMachine) -> Steps[Tr
     if end is None or transactions.is_forgotten(txn):
         return TransactionStatusResponse(state=STATES[State.INIT] if end is None else FAILED)
     return TransactionStatusResponse(
-        state=COMMITTED if end.committed else ABORTED, succeeded=end.succeeded, committed_at=end.committed_at
+        state=COMMITTED if end.committed else ABORTED,
+        succeeded=end.succeeded,
+        committed_at=end.committed_at,
+        response=b"" if end.early is None else end.early.response,
     )
 
 
 def resolve(request: ResolveRequest, machine: StateMachine) -> Steps[ResolveResponse]:
-    """Apply the anchor's decision in this shard, and respond once it is committed in this shard's log."""
+    """Apply the transaction's outcome in this shard, and respond once it is committed in this shard's log."""
     txn = txn_of(request.transaction)
     if request.commit and machine.transactions.state_of(txn) is State.INIT:
         # The vote may be in an entry of an earlier leader that is not applied here yet. A commit without a
@@ -155,12 +159,13 @@ def resolve(request: ResolveRequest, machine: StateMachine) -> Steps[ResolveResp
                 "transaction",
                 f"cannot commit transaction {txn}: shard {request.shard} has not voted for it",
             )
-    if txn not in machine.transactions.ended:
+    if machine.transactions.recorded(txn) is None:
         command = ResolveCommand(
             transaction=request.transaction,
             commit=request.commit,
             succeeded=request.succeeded,
             committed_at=request.committed_at,
+            early=request.early,
         )
         end = _expect((yield Command(resolve=command)), Decision).outcome
         # A late push asks for an abort if the anchor has forgotten a commit that every shard has applied.

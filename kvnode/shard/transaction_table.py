@@ -11,6 +11,7 @@ Invariant 10:
 - A lock is held exactly from the entry that votes to the entry that resolves the transaction.
 - A late request for a resolved transaction finds its outcome, or is at or below the horizon and is rejected.
 - A decision to commit is kept until every participant has applied it.
+- A participant keeps an early commit until the anchor has decided, so that no push mistakes it for a refusal.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from typing import NamedTuple
 from kvnode import limits
 from kvnode.codec.messages import (
     DecideCommand,
+    EarlyCommit,
     EndedTransaction,
     PrepareCommand,
     PreparedTransaction,
@@ -59,7 +61,7 @@ class Prepared(Value):
 class TxnOutcome(Value):
     """The outcome of a transaction."""
 
-    __slots__ = ("committed", "committed_at", "number", "succeeded", "unresolved")
+    __slots__ = ("committed", "committed_at", "early", "number", "succeeded", "unresolved")
 
     def __init__(
         self,
@@ -68,6 +70,7 @@ class TxnOutcome(Value):
         committed_at: Hlc = 0,
         unresolved: tuple[Shard, ...] = (),
         number: int = 0,
+        early: EarlyCommit | None = None,
     ) -> None:
         self.committed = committed
         self.succeeded = succeeded
@@ -77,9 +80,11 @@ class TxnOutcome(Value):
         """On the anchor, the participants that may not have applied the outcome yet."""
         self.number = number
         """The position of this outcome among all outcomes recorded in the shard."""
+        self.early = early
+        """On a participant, this is set while the anchor may not have logged the commit."""
 
     def _fields(self) -> tuple[object, ...]:
-        return self.committed, self.succeeded, self.committed_at, self.unresolved, self.number
+        return self.committed, self.succeeded, self.committed_at, self.unresolved, self.number, self.early
 
 
 class Vote(Value):
@@ -116,8 +121,13 @@ class TransactionTable:
 
     def __init__(self, releases: int = 0) -> None:
         self.prepared: dict[Txn, Prepared] = {}
+        """The unresolved votes, oldest first."""
         self.unresolved_commits: dict[Txn, TxnOutcome] = {}
         """On the anchor, the committed transactions that some participant may not have applied yet."""
+        self.early_commits: dict[Txn, TxnOutcome] = {}
+        """On a participant, the committed transactions that the anchor may not have decided yet."""
+        self._early_by_anchor: dict[Shard, dict[Txn, Index]] = {}
+        """The index of the anchor's vote for each of them."""
         self.ended: OrderedDict[Txn, TxnOutcome] = OrderedDict()
         """The remembered outcomes, oldest first."""
         self.horizon: Hlc = 0
@@ -142,11 +152,11 @@ class TransactionTable:
 
         A forgotten one counts as aborted.
         """
-        return (
-            self.ended.get(txn)
-            or self.unresolved_commits.get(txn)
-            or (TxnOutcome(committed=False) if self.is_forgotten(txn) else None)
-        )
+        return self.recorded(txn) or (TxnOutcome(committed=False) if self.is_forgotten(txn) else None)
+
+    def recorded(self, txn: Txn) -> TxnOutcome | None:
+        """Return the outcome if the shard still has its record."""
+        return self.ended.get(txn) or self.unresolved_commits.get(txn) or self.early_commits.get(txn)
 
     def is_forgotten(self, txn: Txn) -> bool:
         """Return True if the transaction is too old for the shard to know its outcome.
@@ -155,7 +165,7 @@ class TransactionTable:
         """
         if txn.start > self.horizon:
             return False
-        return not (txn in self.prepared or txn in self.ended or txn in self.unresolved_commits)
+        return txn not in self.prepared and self.recorded(txn) is None
 
     def state_of(self, txn: Txn) -> State:
         """Return the transaction's state in this shard."""
@@ -169,6 +179,12 @@ class TransactionTable:
     def prepared_for(self, request: RequestId) -> Txn | None:
         """Return the prepared transaction that has the client's request id, if there is one."""
         return self._requests.get((request.owner, request.session, request.sequence))
+
+    def decided_up_to(self, applied: Index) -> Index:
+        """Return the index up to which all votes are resolved, given that of the last applied entry."""
+        for oldest in self.prepared.values():
+            return oldest.index - 1
+        return applied
 
     def first_vote_within(self, interval: Interval) -> Index:
         """Return the index of the oldest unresolved vote that may write a key in the interval, or 0."""
@@ -215,11 +231,14 @@ class TransactionTable:
             return self._remember(txn, TxnOutcome(committed=False)), prepared
         assert prepared is not None
         others = [shard for shard in prepared.command.participants if shard != prepared.command.anchor]
-        return self._remember(txn, TxnOutcome(True, command.succeeded, now), tuple(others)), prepared
+        outcome = TxnOutcome(True, command.succeeded, command.committed_at or now, tuple(others))
+        return self._remember(txn, outcome), prepared
 
     def on_resolve(self, txn: Txn, command: ResolveCommand) -> tuple[TxnOutcome, Prepared | None]:
-        """Record the anchor's decision in a participant. Return the same pair as `on_decide`."""
-        decided = TxnOutcome(command.commit, command.succeeded, command.committed_at)
+        """Record the outcome in a participant. Return the same pair as `on_decide`."""
+        if command.early is not None:
+            self._on_anchor_decided(command.early.anchor, command.early.decided_up_to)
+        decided = TxnOutcome(command.commit, command.succeeded, command.committed_at, early=command.early)
         if self.is_forgotten(txn):
             return decided, None
         outcome = self.outcome_of(txn)
@@ -237,8 +256,18 @@ class TransactionTable:
         for txn in txns:
             outcome = self.unresolved_commits.pop(txn, None)
             if outcome is not None:
-                self._drop_row(outcome.number, txn)
-                self._remember(txn, outcome)
+                self._allow_eviction(txn, outcome)
+
+    def _on_anchor_decided(self, anchor: Shard, up_to: Index) -> None:
+        votes = self._early_by_anchor.get(anchor)
+        if votes is not None:
+            for txn in [txn for txn, index in votes.items() if index <= up_to]:
+                del votes[txn]
+                self._allow_eviction(txn, self.early_commits.pop(txn))
+
+    def _allow_eviction(self, txn: Txn, outcome: TxnOutcome) -> None:
+        self._drop_row(outcome.number, txn)
+        self._remember(txn, TxnOutcome(outcome.committed, outcome.succeeded, outcome.committed_at))
 
     def _release(self, txn: Txn) -> Prepared | None:
         self.releases += 1
@@ -255,21 +284,25 @@ class TransactionTable:
                 self._changed_prepared[txn] = None
         return prepared
 
-    def _remember(self, txn: Txn, outcome: TxnOutcome, unresolved: tuple[Shard, ...] = ()) -> TxnOutcome:
+    def _remember(self, txn: Txn, outcome: TxnOutcome) -> TxnOutcome:
         self.ends += 1
-        outcome = TxnOutcome(
-            outcome.committed, outcome.succeeded, outcome.committed_at, unresolved, self.ends
-        )
+        outcome.number = self.ends
         self._changed_ends[outcome.number] = txn
-        if outcome.unresolved:
-            self.unresolved_commits[txn] = outcome
-            return outcome
-        self.ended[txn] = outcome
+        self._insert(txn, outcome)
         if len(self.ended) > limits.TRANSACTION_OUTCOMES_PER_SHARD_MAX:
             forgotten, old = self.ended.popitem(last=False)
             self.horizon = max(self.horizon, forgotten.start)
             self._drop_row(old.number, forgotten)
         return outcome
+
+    def _insert(self, txn: Txn, outcome: TxnOutcome) -> None:
+        if outcome.unresolved:
+            self.unresolved_commits[txn] = outcome
+        elif outcome.early is not None:
+            self.early_commits[txn] = outcome
+            self._early_by_anchor.setdefault(outcome.early.anchor, {})[txn] = outcome.early.anchor_vote
+        else:
+            self.ended[txn] = outcome
 
     def _drop_row(self, number: int, txn: Txn) -> None:
         if self._changed_ends.get(number) == txn:
@@ -296,7 +329,7 @@ class TransactionTable:
         changed = self._changed_ends
         self._changed_ends = {}
         for number, txn in changed.items():
-            outcome = None if txn is None else self.ended.get(txn) or self.unresolved_commits.get(txn)
+            outcome = None if txn is None else self.recorded(txn)
             if txn is None or outcome is None or outcome.number != number:
                 yield number, None
                 continue
@@ -307,6 +340,7 @@ class TransactionTable:
                 committed_at=outcome.committed_at,
                 unresolved=list(outcome.unresolved),
                 number=number,
+                early=outcome.early,
             )
             yield number, row.encode()
 
@@ -314,13 +348,13 @@ class TransactionTable:
         """Load the table from its stored rows. `ended` must be in the order of the outcomes' numbers."""
         self.horizon = horizon
         self.ends = ends
-        for row in prepared:
-            vote = PreparedTransaction.decode(row)
+        votes = [PreparedTransaction.decode(row) for row in prepared]
+        for vote in sorted(votes, key=lambda each: each.index):
             held = Prepared(vote.command or PrepareCommand(), vote.index, vote.matched)
             self._hold(txn_of(held.command.transaction), held, locks_of(held.part))
         for row in ended:
             old = EndedTransaction.decode(row)
             outcome = TxnOutcome(
-                old.committed, old.succeeded, old.committed_at, tuple(old.unresolved), old.number
+                old.committed, old.succeeded, old.committed_at, tuple(old.unresolved), old.number, old.early
             )
-            (self.unresolved_commits if outcome.unresolved else self.ended)[txn_of(old.transaction)] = outcome
+            self._insert(txn_of(old.transaction), outcome)

@@ -19,22 +19,21 @@ from typing import Any, Final
 
 from kvnode import limits
 from kvnode.codec.messages import (
-    CollectRequest,
-    CollectResponse,
     DecideRequest,
     ForgetCommand,
     RequestId,
+    TransactionPart,
     TxnRequest,
     TxnResponse,
 )
 from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.errors import Conflict, DeadlineExpired, KvnodeError, OutcomeUnknown, Overloaded, Unavailable
 from kvnode.observability.span_context import SpanContext, child_of
-from kvnode.observability.stages import BACKOFF, DECIDE, PREPARE, REPLY, SHARD_READS, Timeline
+from kvnode.observability.stages import BACKOFF, DECIDE, PREPARE, REPLY, Timeline
 from kvnode.protocol.two_phase_commit.attempt import Aborted, Attempt, Outcome
+from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.messages import NotSent, ShardRequest
 from kvnode.protocol.two_phase_commit.participant import State
-from kvnode.protocol.two_phase_commit.results import merge_results
 from kvnode.routing.leader_client import LeaderCall, LeaderClient
 from kvnode.routing.operation import Operation, Services
 from kvnode.runtime.driver import Driver
@@ -43,10 +42,8 @@ from kvnode.shard.evaluate import can_never_match
 from kvnode.shard.replica import Replica
 from kvnode.transactions.decisions import Decisions
 from kvnode.transactions.split import ShardedTxn
-from kvnode.types import STRONG, Hlc, NodeName, Seconds, Shard, Txn
+from kvnode.types import STRONG, Hlc, Index, NodeName, Seconds, Txn
 
-COLLECTIONS_MAX = 4
-"""The number of times that a read-only transaction reads all shards without locks before it takes locks."""
 RESOLVE_WITHIN: Final[Seconds] = 5.0
 """The timeout for logging the decision or sending it to a participant. After it, `Pushes` takes over."""
 TOMBSTONE_WITHIN: Final[Seconds] = 0.5
@@ -302,10 +299,18 @@ class Coordinate(Operation):
         request = self._request
         if self._owner.is_stopped:
             raise Unavailable("the node is stopping; use another node")
+        part = self._parts.parts[self._parts.anchor]
+        may_skip_votes = not request.otherwise and self.services.work_queue.has_room
+        if may_skip_votes and (key := self._key_being_replaced(replica, part)) is not None:
+            # Waiting for that entry is cheaper than votes that find a failed comparison.
+            until_applied = partial(
+                self.services.locks.until_readable, replica, key, replica.applied, self.context
+            )
+            self.wait(until_applied, partial(self._prepare, replica, txn))
+            return
         if (
-            not request.otherwise
-            and self.services.work_queue.has_room
-            and can_never_match(replica.machine, self._parts.parts[self._parts.anchor])
+            may_skip_votes
+            and can_never_match(replica.machine, part)
             and replica.machine.clients.look_up(request.request or RequestId()) is None
         ):
             # The request cannot have been executed before, because the entry that commits it also records its
@@ -314,11 +319,31 @@ class Coordinate(Operation):
             return
         now = self.services.driver.time()
         parts = self._parts
-        attempt = Attempt(txn, parts.anchor, parts.parts, parts.layout, request.request, request.turn)
+        attempt = Attempt(
+            txn,
+            parts.anchor,
+            parts.parts,
+            parts.layout,
+            request.request,
+            self._owner.clock,
+            partial(_decided_up_to, replica),
+            request.turn,
+        )
         self._runner = _AttemptRunner(self._owner, attempt, self.context, self._on_attempt_ended)
         reserve = min(ABORT_RESERVE_MAX, ABORT_RESERVE_FRACTION * (self.deadline - now))
         reserve = max(reserve, self.services.locks.mean_hold_time)
         self._runner.start(min(self.deadline - reserve, now + self._owner.vote_within))
+
+    def _key_being_replaced(self, replica: Replica, part: TransactionPart) -> bytes | None:
+        """Return a compared key that a vote newer than the expected revision is about to write, if any."""
+        locks = self.services.locks
+        if locks.claims.queue_of(replica).releasing:
+            for compare in part.compare:
+                if compare.revision:
+                    index = locks.lowest_prepare_index(replica, Locks(reads=(compare.key,)))
+                    if index is not None and index > compare.revision:
+                        return compare.key
+        return None
 
     def _on_attempt_ended(self, outcome: Outcome) -> None:
         if self._parts.reads_only and isinstance(outcome, OutcomeUnknown):
@@ -361,70 +386,6 @@ class Coordinate(Operation):
         self._end_attempt()
 
 
-class CollectReads(Operation):
-    """Runs a read-only transaction on several shards without locks.
-
-    If two consecutive reads of all shards are equal, they show the state at every moment between them. The
-    result is a `TxnResponse`, or None if the keys change too often for that.
-    """
-
-    def __init__(
-        self,
-        services: Services,
-        context: RequestContext,
-        leaders: LeaderClient,
-        parts: ShardedTxn,
-    ) -> None:
-        super().__init__(services, context)
-        self._leaders = leaders
-        self._parts = parts
-        self._rounds = 0
-        self._calls: list[LeaderCall] = []
-        self._before: dict[Shard, CollectResponse] = {}
-        self._found: dict[Shard, CollectResponse] = {}
-
-    def advance(self) -> None:
-        """Read all shards once."""
-        self._rounds += 1
-        self._before = self._found
-        self._found = {}
-        span = self.context.timeline.enter_with_span(SHARD_READS)
-        self._calls = [
-            self._leaders.call(
-                shard,
-                CollectRequest(shard=shard, part=part),
-                self.deadline,
-                partial(self._on_answer, shard),
-                span,
-            )
-            for shard, part in self._parts.parts.items()
-        ]
-
-    def _on_answer(self, shard: Shard, answer: Any) -> None:
-        if isinstance(answer, Conflict):
-            self.finish(None)
-        elif isinstance(answer, NotSent):
-            self.fail(DeadlineExpired(f"the deadline expired before all shards were read: {answer.reason}"))
-        else:
-            self.resume(partial(self._on_response, shard), answer)
-
-    def _on_response(self, shard: Shard, collected: CollectResponse) -> None:
-        found = self._found
-        found[shard] = collected
-        if len(found) < len(self._parts.parts):
-            return
-        before = self._before
-        if before and all(found[other].fingerprint == before[other].fingerprint for other in found):
-            self.finish(
-                merge_results(self._parts.layout, {other: found[other] for other in self._parts.parts})
-            )
-        elif self._rounds < COLLECTIONS_MAX:
-            self.advance()
-        else:
-            self.finish(None)
-
-    def on_end(self, error: BaseException | None) -> None:
-        """Cancel the reads in flight."""
-        self.context.timeline.enter(REPLY)
-        for call in self._calls:
-            call.cancel()
+def _decided_up_to(replica: Replica) -> Index:
+    machine = replica.machine
+    return machine.transactions.decided_up_to(machine.applied)

@@ -26,7 +26,7 @@ from kvnode.codec.messages import (
     TransactionStatusRequest,
     TransactionStatusResponse,
 )
-from kvnode.errors import Conflict, InvalidRequest, KvnodeError, NotLeader, StaleShardMap
+from kvnode.errors import InvalidRequest, KvnodeError, NotLeader, StaleShardMap
 from kvnode.observability.outcomes import outcome_of
 from kvnode.observability.recorder import Recorder
 from kvnode.observability.span_context import SpanContext
@@ -37,17 +37,15 @@ from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.messages import PREPARED, txn_of
 from kvnode.routing.operation import Callback, Operation, Services
 from kvnode.runtime.request_context import RequestContext, time_to_serve
-from kvnode.shard.evaluate import ReadSet, locks_of
 from kvnode.shard.replica import Replica
-from kvnode.shard.row_spans import rows_of, rows_of_part
+from kvnode.shard.row_spans import rows_of
 from kvnode.shard.transaction_requests import STEPS, Steps
 from kvnode.shard.transaction_table import Locked
+from kvnode.transactions.collect import CollectPart
 from kvnode.transactions.decisions import Decisions
 from kvnode.types import STRONG, NodeName, Seconds, Shard
 
 TRANSACTION_ID_SIZE_BYTES: Final = 16
-LOCK_WAIT_ROUNDS_MAX = 3
-"""The number of lock releases that a lock-free read waits for before its transaction must take locks."""
 
 StepRequest = PrepareRequest | DecideRequest | ResolveRequest | TransactionStatusRequest
 
@@ -174,6 +172,7 @@ class _Step(_ShardRequest):
         self._txn = txn_of(request.transaction)
         self._leader: Replica | None = None
         self._steps: Steps[Any] | None = None
+        self._is_releasing = False
 
     def advance(self) -> None:
         """Check the request and begin its steps."""
@@ -241,6 +240,10 @@ class _Step(_ShardRequest):
                 if self.waits_for_disk(rows, partial(self._propose, replica, command)):
                     return
         self.propose(replica, command)
+        resolve = command.resolve
+        if command.decide is not None or (resolve is not None and not resolve.unless_voted):
+            self._is_releasing = True
+            self.services.locks.claims.queue_of(replica).on_release_proposed(self._txn, resolve)
 
     def _claim(self, replica: Replica, wanted: Locks) -> None:
         locks = self.services.locks
@@ -264,6 +267,8 @@ class _Step(_ShardRequest):
         """Release the transaction's claim and its reservations in this shard."""
         request = self._request
         if self._leader is not None:
+            if self._is_releasing:
+                self.services.locks.claims.on_release_ended(self._leader, self._txn)
             self.services.locks.claims.release(self._leader, self._txn)
             if isinstance(request, PrepareRequest) and len(request.turn):
                 # From here on, the transaction's locks block the next transaction's read.
@@ -272,63 +277,17 @@ class _Step(_ShardRequest):
 
 
 class _Collect(_ShardRequest):
-    """Reads one shard's part of a read-only transaction, at a moment when none of it is write-locked."""
+    """Reads one shard's part of a read-only transaction for another node."""
 
     def __init__(
         self, services: Services, context: RequestContext, owner: Participants, request: CollectRequest
     ) -> None:
         super().__init__(services, context, owner)
-        self._shard = request.shard
-        self._part = request.part or TransactionPart()
+        self._request = request
 
     def advance(self) -> None:
-        """Confirm the leadership."""
-        replica = self.leader_replica(self._shard)
-        self.get_read_index(replica, replica.raft.leader)
-
-    def on_result(self, replica: Replica, result: Any) -> None:
-        """Read the keys once they are unlocked."""
-        if not self.services.work_queue.has_room_for_locks:
-            self.defer("Collect", partial(self.on_result, replica))
-            return
-        locks = self.services.locks
-        wanted = locks_of(self._part)
-        has_room = self.services.work_queue.has_room  # The check of the locks may use it up.
-        if locks.lowest_prepare_index(replica, wanted) is None:
-            self._read(replica, has_room)
-        else:
-            until_unlocked = partial(
-                locks.until_unlocked, replica, wanted, LOCK_WAIT_ROUNDS_MAX, self.context
-            )
-            self.wait(until_unlocked, partial(self._on_waited, replica))
-
-    def _on_waited(self, replica: Replica, is_unlocked: bool) -> None:
-        if not is_unlocked:
-            raise Conflict(
-                f"shard {self._shard}: other transactions keep the keys locked for writing", shard=self._shard
-            )
-        self._read(replica, self.services.work_queue.has_room)
-
-    def _read(self, replica: Replica, has_room: bool) -> None:
-        if not has_room:
-            self.defer("Collect", partial(self.on_result, replica))
-            return
-        self.services.local.check_hosted(replica)
-        if self.services.prefetcher.is_cold:
-            if self.waits_for_disk({self._shard: rows_of_part(self._part)}, partial(self.on_result, replica)):
-                return
-        read_set = ReadSet(replica.machine)
-        part = self._part
-        matched = read_set.matches(part.compare, [])
-        then = read_set.results(part.then, 0) if matched else []
-        otherwise = read_set.results(part.otherwise, 0, "otherwise")
-        served = self.services.responses.served(replica, STRONG, b"")
-        self.finish(
-            CollectResponse(
-                matched=matched,
-                then=then,
-                otherwise=otherwise,
-                fingerprint=read_set.fingerprint,
-                served=served,
-            )
+        """Read the local replica."""
+        part = self._request.part or TransactionPart()
+        self.run(
+            CollectPart(self.services, self.context, self._request.shard, part, STRONG, None), self.finish
         )

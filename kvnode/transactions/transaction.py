@@ -24,7 +24,8 @@ from kvnode.shard.evaluate import ReadSet, locks_of
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import RowSet
 from kvnode.shard.row_spans import rows_of_part
-from kvnode.transactions.coordinators import CollectReads, Coordinate, Coordinators
+from kvnode.transactions.collect import CollectReads
+from kvnode.transactions.coordinators import Coordinate, Coordinators
 from kvnode.transactions.split import ShardedTxn
 from kvnode.types import STRONG, NodeName, Shard
 

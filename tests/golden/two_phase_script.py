@@ -260,6 +260,9 @@ def transaction_facts(transactions: TransactionTable) -> dict[str, str]:
         facts[name_of(txn)] = (
             f"{format_txn_outcome(end)} (unresolved in {' '.join(map(str, end.unresolved))})"
         )
+    facts |= {
+        name_of(txn): f"{format_txn_outcome(end)} (early)" for txn, end in transactions.early_commits.items()
+    }
     facts |= {name_of(txn): format_txn_outcome(end) for txn, end in transactions.ended.items()}
     if transactions.horizon:
         facts["horizon"] = format_time(transactions.horizon)

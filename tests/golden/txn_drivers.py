@@ -50,11 +50,23 @@ class PureAttempt:
         parts = ShardedTxn(parsed, len(world.shards), last_digit)
         horizon = world.shards[parts.anchor].machine.transactions.horizon
         self.txn = Txn(max(start, horizon + 1), name.encode().ljust(16, b"\0"))
-        self._attempt = Attempt(self.txn, parts.anchor, parts.parts, parts.layout, parsed.request)
+        self._attempt = Attempt(
+            self.txn,
+            parts.anchor,
+            parts.parts,
+            parts.layout,
+            parsed.request,
+            world.clock,
+            lambda: self._decided_up_to(parts.anchor),
+        )
         self.machine = self._attempt.machine
         self.alive = True
         self.unanswered: list[ShardRequest] = []
         self._reported_state = State.INIT
+
+    def _decided_up_to(self, anchor: Shard) -> int:
+        machine = self.world.shards[anchor].machine
+        return machine.transactions.decided_up_to(machine.applied)
 
     def begin(self) -> None:
         """Send the PREPARE requests."""

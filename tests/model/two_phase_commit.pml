@@ -50,10 +50,10 @@
 mtype = { ABORT, THEN, ELSE };
 
 /*
- * The states of an attempt in a shard (TransactionTable). PREPARED, UNRESOLVED and ENDED mean that it is in
- * `prepared`, `unresolved_commits` and `ended`. FORGOTTEN means that `is_forgotten` returns True.
+ * The states of an attempt in a shard (TransactionTable). PREPARED, UNRESOLVED, EARLY and ENDED mean that it is in
+ * `prepared`, `unresolved_commits`, `early_commits` and `ended`. FORGOTTEN means that `is_forgotten` returns True.
  */
-mtype = { INIT, PREPARED, UNRESOLVED, ENDED, FORGOTTEN };
+mtype = { INIT, PREPARED, UNRESOLVED, EARLY, ENDED, FORGOTTEN };
 
 /* A coordinator has the states INIT and PREPARED too. DONE stands for all states after the decision. */
 mtype = { PREPARING, ABORTING, DONE };
@@ -89,7 +89,8 @@ mtype = {
 mtype = {
     OLD_IS_NEW, OLD_DECIDE, DECIDE_IGNORES_PREPARED, SESSION_WITHOUT_AFTER, PUSH_ABORTS_WITH_ALL_VOTES,
     PUSH_LOGS_NO_ABORT, ONLY_ANCHOR_PUSHES, ERROR_PROVES_NO_VOTE, FAILED_MEANS_ABORTED, FORGET_EARLY,
-    READ_IGNORES_LOCKS, PUT_IGNORES_LOCKS
+    READ_IGNORES_LOCKS, PUT_IGNORES_LOCKS, EARLY_COMMIT_NOT_KEPT, PUSH_IGNORES_EARLY_COMMIT,
+    PUSH_RESOLVES_EARLY
 };
 
 /* A set of shards, attempts or outcomes is a bit mask. */
@@ -120,6 +121,7 @@ typedef Attempt {
     byte prepares;              /* The shards that a PrepareRequest may reach. */
     byte decides;               /* The outcomes that a DecideRequest asks for. */
     byte resolves;              /* The outcomes that a ResolveRequest carries. */
+    mtype early;                /* The commit in the ResolveRequests that do not wait for the decision. */
 
     /* The history, which only the checks read. */
     mtype applied;              /* The outcome with which the first shard released its locks. */
@@ -252,7 +254,8 @@ inline prepare(t, s) {
     if
     :: attempt[t].state[s] == PREPARED -> answer = PREPARED
     :: attempt[t].state[s] == FORGOTTEN -> answer = ABORT
-    :: attempt[t].state[s] == UNRESOLVED || attempt[t].state[s] == ENDED -> answer = attempt[t].outcome[s]
+    :: attempt[t].state[s] == UNRESOLVED || attempt[t].state[s] == EARLY || attempt[t].state[s] == ENDED ->
+        answer = attempt[t].outcome[s]
     :: attempt[t].state[s] == INIT ->
         if
         :: s == ANCHOR && !find_accepts -> answer = (session.result != NONE -> EXECUTED : SESSION_EXPIRED)
@@ -326,7 +329,16 @@ inline resolve(t, s, decided) {
     fi
 }
 
-/* Coordinator._end or push.resend_commit has sent a ForgetCommand, and TransactionTable.on_forget applies it. */
+/* The same for a request with `early`. The shard keeps the commit, because the anchor may not know of it. */
+inline resolve_early(t, s) {
+    resolve(t, s, attempt[t].early);
+    if :: BUG != EARLY_COMMIT_NOT_KEPT -> attempt[t].state[s] = EARLY :: else fi
+}
+
+/* TransactionTable._on_anchor_decided learns from a later ResolveRequest that the anchor has decided. */
+#define may_drop_early(t, s) (attempt[t].state[s] == EARLY && attempt[t].state[ANCHOR] != PREPARED)
+
+/* Coordinator.on_resolved or push.resend_commit has sent a ForgetCommand, and TransactionTable.on_forget applies it. */
 #define may_forget(t) ( \
     attempt[t].state[ANCHOR] == UNRESOLVED && (attempt[t].resolved | only(ANCHOR)) == ALL_SHARDS)
 
@@ -401,7 +413,8 @@ inline on_vote(t, s, is_only_copy) {
             become(t, PREPARED);
             attempt[t].reported = branch_of_votes(t);
             respond(attempt[t].reported);
-            add(attempt[t].decides, attempt[t].reported)
+            add(attempt[t].decides, attempt[t].reported);
+            attempt[t].early = attempt[t].reported /* If these requests are lost, it is as if none were sent. */
         :: else
         fi
     :: else ->
@@ -418,7 +431,7 @@ inline on_vote(t, s, is_only_copy) {
 inline check_not_executed(property) {
     check(property, executed == NONE);
     for (each_attempt : 0 .. ATTEMPTS - 1) {
-        check(property, attempt[each_attempt].voted != ALL_SHARDS || attempt[each_attempt].applied != NONE)
+        check(property, attempt[each_attempt].voted != ALL_SHARDS || attempt[each_attempt].state[ANCHOR] != PREPARED)
     }
     skip
 }
@@ -476,9 +489,11 @@ inline on_status(t, s) {
     if
     :: answer == PREPARED && attempt[t].voted != ALL_SHARDS
     :: answer == PREPARED && attempt[t].voted == ALL_SHARDS ->
-        add(attempt[t].decides, (BUG == PUSH_ABORTS_WITH_ALL_VOTES -> ABORT : branch_of_votes(t)))
+        add(attempt[t].decides, (BUG == PUSH_ABORTS_WITH_ALL_VOTES -> ABORT : branch_of_votes(t)));
+        if :: BUG == PUSH_RESOLVES_EARLY -> attempt[t].early = branch_of_votes(t) :: else fi
     :: answer != PREPARED && s == ANCHOR -> on_push_decided(t)
-    :: answer != PREPARED && s != ANCHOR -> add(attempt[t].decides, ABORT)
+    :: answer != PREPARED && s != ANCHOR ->
+        add(attempt[t].decides, (is_commit(answer) && BUG != PUSH_IGNORES_EARLY_COMMIT -> answer : ABORT))
     fi
 }
 
@@ -562,6 +577,10 @@ proctype Shard(byte t; byte s) provided (!has_recovered) {
     :: d_step { is_sent(t, s, ABORT) -> deliver(t, s, ABORT); poll(t) }
     :: d_step { is_sent(t, s, THEN) -> deliver(t, s, THEN); poll(t) }
     :: d_step { is_sent(t, s, ELSE) -> deliver(t, s, ELSE); poll(t) }
+    :: d_step { /* In any other state, the request has the effect of the one that follows the decision. */
+        s != ANCHOR && attempt[t].early != NONE && attempt[t].state[s] == PREPARED -> resolve_early(t, s); poll(t)
+    }
+    :: d_step { may_drop_early(t, s) -> attempt[t].state[s] = ENDED }
     :: d_step { s == ANCHOR && may_forget(t) -> forget(t) }
     :: d_step { EVICT_OUTCOMES && attempt[t].coordinator != INIT && may_evict(t, s) -> evict(t, s); poll(t) }
     od
@@ -630,7 +649,8 @@ inline lose_messages_and_memory(t) {
     attempt[t].resolved = 0;
     attempt[t].prepares = 0;
     attempt[t].decides = 0;
-    attempt[t].resolves = 0
+    attempt[t].resolves = 0;
+    attempt[t].early = NONE
 }
 
 /* Pushes.step, on the leader of each shard */

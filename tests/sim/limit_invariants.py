@@ -129,6 +129,7 @@ def nonempty_queues(node: Node) -> Iterator[str]:
             "waits for a leader": len(waits._for_leader),
             "lock waiters": node.serving.local.locks.waiting(shard),
             "claimed locks": lock_queue.claims.count if lock_queue else 0,
+            "proposed releases": len(lock_queue.releasing) if lock_queue else 0,
             "transactions in the contention queue": sum(
                 length
                 for queue_shard, _, length, _ in node.serving.contention.queues()

@@ -75,7 +75,9 @@ class TxnInvariants:
             if isinstance(request, DecideRequest) and not request.commit and request.transaction is not None:
                 name = Txn(request.transaction.start, request.transaction.id)
                 votes = self._votes.get(name, {})
-                if len(votes) in votes.values() and name not in self._ended:
+                ended = self._ended.get(name, {})
+                is_committed = self._outcomes.get(name, (False, 0))[0]
+                if len(votes) in votes.values() and (not ended or (is_committed and shard not in ended)):
                     message = f"{sim.name} asks to abort {name}, for which shards {list(votes)} have voted"
                     self._world.violate("a push commits a transaction that has all votes", message)
             return ask(shard, request, until)
@@ -114,10 +116,12 @@ class TxnInvariants:
             ended[shard] = None
             if prepared is not None:
                 anchor = prepared.command.anchor
-                if anchor in self._votes.get((name.start, name.id), ()) and anchor not in ended:
+                votes = self._votes.get((name.start, name.id), {})
+                is_early = end.early is not None and len(votes) == len(prepared.command.participants)
+                if anchor in votes and anchor not in ended and not is_early:
                     which = Txn(name.start, name.id)
                     message = f"{sim.name}, shard {shard}: {which} is undecided in its anchor, shard {anchor}"
-                    self._world.violate("an anchor that has voted ends a transaction first", message)
+                    self._world.violate("only an early commit with all votes precedes the decision", message)
                 self._on_resolved(
                     sim, shard, (name.start, name.id), end.committed, tuple(prepared.command.participants)
                 )

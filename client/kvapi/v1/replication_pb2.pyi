@@ -301,32 +301,36 @@ class PrepareCommand(_message.Message):
     def __init__(self, transaction: _Optional[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]] = ..., anchor: _Optional[int] = ..., participants: _Optional[_Iterable[int]] = ..., part: _Optional[_Union[_two_phase_commit_pb2.TransactionPart, _Mapping]] = ..., request: _Optional[_Union[_kv_pb2.RequestId, _Mapping]] = ..., layout: _Optional[_Union[_two_phase_commit_pb2.ResponseLayout, _Mapping]] = ...) -> None: ...
 
 class DecideCommand(_message.Message):
-    __slots__ = ("transaction", "commit", "succeeded", "response", "forget")
+    __slots__ = ("transaction", "commit", "succeeded", "response", "forget", "committed_at")
     TRANSACTION_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
     SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_FIELD_NUMBER: _ClassVar[int]
     FORGET_FIELD_NUMBER: _ClassVar[int]
+    COMMITTED_AT_FIELD_NUMBER: _ClassVar[int]
     transaction: _two_phase_commit_pb2.TransactionId
     commit: bool
     succeeded: bool
     response: bytes
     forget: _containers.RepeatedCompositeFieldContainer[_two_phase_commit_pb2.TransactionId]
-    def __init__(self, transaction: _Optional[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]] = ..., commit: bool = ..., succeeded: bool = ..., response: _Optional[bytes] = ..., forget: _Optional[_Iterable[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]]] = ...) -> None: ...
+    committed_at: int
+    def __init__(self, transaction: _Optional[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]] = ..., commit: bool = ..., succeeded: bool = ..., response: _Optional[bytes] = ..., forget: _Optional[_Iterable[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]]] = ..., committed_at: _Optional[int] = ...) -> None: ...
 
 class ResolveCommand(_message.Message):
-    __slots__ = ("transaction", "commit", "succeeded", "committed_at", "unless_voted")
+    __slots__ = ("transaction", "commit", "succeeded", "committed_at", "unless_voted", "early")
     TRANSACTION_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
     SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
     COMMITTED_AT_FIELD_NUMBER: _ClassVar[int]
     UNLESS_VOTED_FIELD_NUMBER: _ClassVar[int]
+    EARLY_FIELD_NUMBER: _ClassVar[int]
     transaction: _two_phase_commit_pb2.TransactionId
     commit: bool
     succeeded: bool
     committed_at: int
     unless_voted: bool
-    def __init__(self, transaction: _Optional[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]] = ..., commit: bool = ..., succeeded: bool = ..., committed_at: _Optional[int] = ..., unless_voted: bool = ...) -> None: ...
+    early: _two_phase_commit_pb2.EarlyCommit
+    def __init__(self, transaction: _Optional[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]] = ..., commit: bool = ..., succeeded: bool = ..., committed_at: _Optional[int] = ..., unless_voted: bool = ..., early: _Optional[_Union[_two_phase_commit_pb2.EarlyCommit, _Mapping]] = ...) -> None: ...
 
 class ForgetCommand(_message.Message):
     __slots__ = ("transactions",)
@@ -409,20 +413,22 @@ class PreparedTransaction(_message.Message):
     def __init__(self, command: _Optional[_Union[PrepareCommand, _Mapping]] = ..., index: _Optional[int] = ..., matched: bool = ...) -> None: ...
 
 class EndedTransaction(_message.Message):
-    __slots__ = ("transaction", "committed", "succeeded", "committed_at", "unresolved", "number")
+    __slots__ = ("transaction", "committed", "succeeded", "committed_at", "unresolved", "number", "early")
     TRANSACTION_FIELD_NUMBER: _ClassVar[int]
     COMMITTED_FIELD_NUMBER: _ClassVar[int]
     SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
     COMMITTED_AT_FIELD_NUMBER: _ClassVar[int]
     UNRESOLVED_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
+    EARLY_FIELD_NUMBER: _ClassVar[int]
     transaction: _two_phase_commit_pb2.TransactionId
     committed: bool
     succeeded: bool
     committed_at: int
     unresolved: _containers.RepeatedScalarFieldContainer[int]
     number: int
-    def __init__(self, transaction: _Optional[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]] = ..., committed: bool = ..., succeeded: bool = ..., committed_at: _Optional[int] = ..., unresolved: _Optional[_Iterable[int]] = ..., number: _Optional[int] = ...) -> None: ...
+    early: _two_phase_commit_pb2.EarlyCommit
+    def __init__(self, transaction: _Optional[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]] = ..., committed: bool = ..., succeeded: bool = ..., committed_at: _Optional[int] = ..., unresolved: _Optional[_Iterable[int]] = ..., number: _Optional[int] = ..., early: _Optional[_Union[_two_phase_commit_pb2.EarlyCommit, _Mapping]] = ...) -> None: ...
 
 class ClientSession(_message.Message):
     __slots__ = ("session", "forgotten", "results", "active_at", "active_index", "after", "owner")

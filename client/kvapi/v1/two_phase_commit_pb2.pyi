@@ -112,7 +112,7 @@ class PrepareResponse(_message.Message):
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., state: _Optional[_Union[TransactionState, str]] = ..., why: _Optional[str] = ..., index: _Optional[int] = ..., matched: bool = ..., then: _Optional[_Iterable[_Union[_kv_pb2.BatchResult, _Mapping]]] = ..., otherwise: _Optional[_Iterable[_Union[_kv_pb2.BatchResult, _Mapping]]] = ..., horizon: _Optional[int] = ..., served: _Optional[_Union[_kv_pb2.Served, _Mapping]] = ..., executed: _Optional[bytes] = ...) -> None: ...
 
 class DecideRequest(_message.Message):
-    __slots__ = ("message", "transaction", "anchor", "commit", "succeeded", "request", "response")
+    __slots__ = ("message", "transaction", "anchor", "commit", "succeeded", "request", "response", "committed_at")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     TRANSACTION_FIELD_NUMBER: _ClassVar[int]
     ANCHOR_FIELD_NUMBER: _ClassVar[int]
@@ -120,6 +120,7 @@ class DecideRequest(_message.Message):
     SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     RESPONSE_FIELD_NUMBER: _ClassVar[int]
+    COMMITTED_AT_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     transaction: TransactionId
     anchor: int
@@ -127,7 +128,8 @@ class DecideRequest(_message.Message):
     succeeded: bool
     request: _kv_pb2.RequestId
     response: bytes
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., transaction: _Optional[_Union[TransactionId, _Mapping]] = ..., anchor: _Optional[int] = ..., commit: bool = ..., succeeded: bool = ..., request: _Optional[_Union[_kv_pb2.RequestId, _Mapping]] = ..., response: _Optional[bytes] = ...) -> None: ...
+    committed_at: int
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., transaction: _Optional[_Union[TransactionId, _Mapping]] = ..., anchor: _Optional[int] = ..., commit: bool = ..., succeeded: bool = ..., request: _Optional[_Union[_kv_pb2.RequestId, _Mapping]] = ..., response: _Optional[bytes] = ..., committed_at: _Optional[int] = ...) -> None: ...
 
 class DecideResponse(_message.Message):
     __slots__ = ("message", "state", "succeeded", "committed_at", "executed", "expired_clock")
@@ -145,21 +147,35 @@ class DecideResponse(_message.Message):
     expired_clock: int
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., state: _Optional[_Union[TransactionState, str]] = ..., succeeded: bool = ..., committed_at: _Optional[int] = ..., executed: _Optional[bytes] = ..., expired_clock: _Optional[int] = ...) -> None: ...
 
+class EarlyCommit(_message.Message):
+    __slots__ = ("anchor", "anchor_vote", "decided_up_to", "response")
+    ANCHOR_FIELD_NUMBER: _ClassVar[int]
+    ANCHOR_VOTE_FIELD_NUMBER: _ClassVar[int]
+    DECIDED_UP_TO_FIELD_NUMBER: _ClassVar[int]
+    RESPONSE_FIELD_NUMBER: _ClassVar[int]
+    anchor: int
+    anchor_vote: int
+    decided_up_to: int
+    response: bytes
+    def __init__(self, anchor: _Optional[int] = ..., anchor_vote: _Optional[int] = ..., decided_up_to: _Optional[int] = ..., response: _Optional[bytes] = ...) -> None: ...
+
 class ResolveRequest(_message.Message):
-    __slots__ = ("message", "transaction", "shard", "commit", "succeeded", "committed_at")
+    __slots__ = ("message", "transaction", "shard", "commit", "succeeded", "committed_at", "early")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     TRANSACTION_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
     SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
     COMMITTED_AT_FIELD_NUMBER: _ClassVar[int]
+    EARLY_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     transaction: TransactionId
     shard: int
     commit: bool
     succeeded: bool
     committed_at: int
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., transaction: _Optional[_Union[TransactionId, _Mapping]] = ..., shard: _Optional[int] = ..., commit: bool = ..., succeeded: bool = ..., committed_at: _Optional[int] = ...) -> None: ...
+    early: EarlyCommit
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., transaction: _Optional[_Union[TransactionId, _Mapping]] = ..., shard: _Optional[int] = ..., commit: bool = ..., succeeded: bool = ..., committed_at: _Optional[int] = ..., early: _Optional[_Union[EarlyCommit, _Mapping]] = ...) -> None: ...
 
 class ResolveResponse(_message.Message):
     __slots__ = ("message",)
@@ -206,7 +222,7 @@ class TransactionStatusRequest(_message.Message):
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., transaction: _Optional[_Union[TransactionId, _Mapping]] = ..., shard: _Optional[int] = ..., push: bool = ...) -> None: ...
 
 class TransactionStatusResponse(_message.Message):
-    __slots__ = ("message", "state", "succeeded", "committed_at", "vote", "participants", "layout")
+    __slots__ = ("message", "state", "succeeded", "committed_at", "vote", "participants", "layout", "response")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
@@ -214,6 +230,7 @@ class TransactionStatusResponse(_message.Message):
     VOTE_FIELD_NUMBER: _ClassVar[int]
     PARTICIPANTS_FIELD_NUMBER: _ClassVar[int]
     LAYOUT_FIELD_NUMBER: _ClassVar[int]
+    RESPONSE_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     state: TransactionState
     succeeded: bool
@@ -221,4 +238,5 @@ class TransactionStatusResponse(_message.Message):
     vote: PrepareResponse
     participants: _containers.RepeatedScalarFieldContainer[int]
     layout: ResponseLayout
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., state: _Optional[_Union[TransactionState, str]] = ..., succeeded: bool = ..., committed_at: _Optional[int] = ..., vote: _Optional[_Union[PrepareResponse, _Mapping]] = ..., participants: _Optional[_Iterable[int]] = ..., layout: _Optional[_Union[ResponseLayout, _Mapping]] = ...) -> None: ...
+    response: bytes
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., state: _Optional[_Union[TransactionState, str]] = ..., succeeded: bool = ..., committed_at: _Optional[int] = ..., vote: _Optional[_Union[PrepareResponse, _Mapping]] = ..., participants: _Optional[_Iterable[int]] = ..., layout: _Optional[_Union[ResponseLayout, _Mapping]] = ..., response: _Optional[bytes] = ...) -> None: ...

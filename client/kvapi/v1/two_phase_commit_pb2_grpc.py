@@ -64,14 +64,14 @@ class TwoPhaseCommitServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Resolve(self, request, context):
-        """Runs phase two: sends the anchor's decision to a participant.
+        """Runs phase two: sends the outcome to a participant.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Collect(self, request, context):
-        """Reads one shard's part of a read-only transaction, at a time when none of its keys is write-locked.
+        """Reads one shard's part of a read-only transaction linearizably, for a node that has no replica of it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -45,9 +45,9 @@ class TwoPhaseCommitStub:
     Decide: _grpc.UnaryUnaryMultiCallable[_two_phase_commit_pb2.DecideRequest, _two_phase_commit_pb2.DecideResponse]
     """Proposes a decision to the anchor. The first decision in the anchor's log wins and is returned."""
     Resolve: _grpc.UnaryUnaryMultiCallable[_two_phase_commit_pb2.ResolveRequest, _two_phase_commit_pb2.ResolveResponse]
-    """Runs phase two: sends the anchor's decision to a participant."""
+    """Runs phase two: sends the outcome to a participant."""
     Collect: _grpc.UnaryUnaryMultiCallable[_two_phase_commit_pb2.CollectRequest, _two_phase_commit_pb2.CollectResponse]
-    """Reads one shard's part of a read-only transaction, at a time when none of its keys is write-locked."""
+    """Reads one shard's part of a read-only transaction linearizably, for a node that has no replica of it."""
     TransactionStatus: _grpc.UnaryUnaryMultiCallable[_two_phase_commit_pb2.TransactionStatusRequest, _two_phase_commit_pb2.TransactionStatusResponse]
     """Asks a shard for its vote or for the outcome. With `push`, a shard that has not voted aborts."""
 
@@ -65,9 +65,9 @@ class TwoPhaseCommitAsyncStub(TwoPhaseCommitStub):
     Decide: _aio.UnaryUnaryMultiCallable[_two_phase_commit_pb2.DecideRequest, _two_phase_commit_pb2.DecideResponse]  # type: ignore[assignment]
     """Proposes a decision to the anchor. The first decision in the anchor's log wins and is returned."""
     Resolve: _aio.UnaryUnaryMultiCallable[_two_phase_commit_pb2.ResolveRequest, _two_phase_commit_pb2.ResolveResponse]  # type: ignore[assignment]
-    """Runs phase two: sends the anchor's decision to a participant."""
+    """Runs phase two: sends the outcome to a participant."""
     Collect: _aio.UnaryUnaryMultiCallable[_two_phase_commit_pb2.CollectRequest, _two_phase_commit_pb2.CollectResponse]  # type: ignore[assignment]
-    """Reads one shard's part of a read-only transaction, at a time when none of its keys is write-locked."""
+    """Reads one shard's part of a read-only transaction linearizably, for a node that has no replica of it."""
     TransactionStatus: _aio.UnaryUnaryMultiCallable[_two_phase_commit_pb2.TransactionStatusRequest, _two_phase_commit_pb2.TransactionStatusResponse]  # type: ignore[assignment]
     """Asks a shard for its vote or for the outcome. With `push`, a shard that has not voted aborts."""
 
@@ -100,7 +100,7 @@ class TwoPhaseCommitServicer(metaclass=_abc_1.ABCMeta):
         request: _two_phase_commit_pb2.ResolveRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_two_phase_commit_pb2.ResolveResponse, _abc.Awaitable[_two_phase_commit_pb2.ResolveResponse]]:
-        """Runs phase two: sends the anchor's decision to a participant."""
+        """Runs phase two: sends the outcome to a participant."""
 
     @_abc_1.abstractmethod
     def Collect(
@@ -108,7 +108,7 @@ class TwoPhaseCommitServicer(metaclass=_abc_1.ABCMeta):
         request: _two_phase_commit_pb2.CollectRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_two_phase_commit_pb2.CollectResponse, _abc.Awaitable[_two_phase_commit_pb2.CollectResponse]]:
-        """Reads one shard's part of a read-only transaction, at a time when none of its keys is write-locked."""
+        """Reads one shard's part of a read-only transaction linearizably, for a node that has no replica of it."""
 
     @_abc_1.abstractmethod
     def TransactionStatus(

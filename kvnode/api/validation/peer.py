@@ -299,7 +299,7 @@ class PeerValidator:
 
     @staticmethod
     def _decide(request: DecideRequest) -> None:
-        _check_start(request.transaction)
+        _check_outcome(request.transaction, request.committed_at)
         kv.check_request_id(request.request)
         size = len(request.response)
         if size > limits.CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX:
@@ -309,11 +309,21 @@ class PeerValidator:
                 f"{limits.CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX}",
             )
 
-    @staticmethod
-    def _resolve(request: ResolveRequest) -> None:
-        _check_start(request.transaction)
-        if request.committed_at > NUMBER_MAX:
-            raise InvalidRequest("committed_at", f"timestamp {request.committed_at} is out of range")
+    def _resolve(self, request: ResolveRequest) -> None:
+        _check_outcome(request.transaction, request.committed_at)
+        early = request.early
+        if early is not None and (
+            not request.commit
+            or early.anchor >= self._map.shards
+            or len(early.response) > limits.EARLY_COMMIT_RESPONSE_SIZE_BYTES_MAX
+        ):
+            raise InvalidRequest("early", "needs a commit, an existing anchor and a small response")
+
+
+def _check_outcome(transaction: TransactionId | None, committed_at: int) -> None:
+    _check_start(transaction)
+    if committed_at > NUMBER_MAX:
+        raise InvalidRequest("committed_at", f"timestamp {committed_at} is out of range")
 
 
 def _raise_if(field: str, problem: str | None) -> None:

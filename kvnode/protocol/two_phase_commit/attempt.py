@@ -7,13 +7,16 @@ ignored.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from kvnode import limits
 from kvnode.codec.messages import (
     DecideRequest,
     DecideResponse,
+    EarlyCommit,
     PrepareRequest,
     PrepareResponse,
     RequestId,
@@ -35,7 +38,7 @@ from kvnode.protocol.two_phase_commit.messages import (
 )
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.protocol.two_phase_commit.results import merge_votes
-from kvnode.types import Hlc, Shard, Txn
+from kvnode.types import Hlc, Index, Shard, Txn
 
 
 class Aborted(NamedTuple):
@@ -60,6 +63,8 @@ class Attempt:
         parts: dict[Shard, TransactionPart],
         layout: ResponseLayout,
         client: RequestId | None,
+        clock: Callable[[], Hlc],
+        decided_up_to: Callable[[], Index],
         turn: bytes = b"",
     ) -> None:
         """Create an attempt.
@@ -67,6 +72,8 @@ class Attempt:
         Args:
             layout: Says how the votes form the client's response.
             client: The request id, which makes the transaction execute at most once.
+            clock: Returns the timestamp for the writes of an early commit.
+            decided_up_to: Returns `TransactionTable.decided_up_to` of any replica of the anchor.
             turn: The client's reservation of a contended key (`TxnRequest.turn`).
         """
         self.machine = Coordinator(txn, anchor, list(parts))
@@ -75,9 +82,12 @@ class Attempt:
         self._parts = parts
         self._layout = layout
         self._client = client
+        self._clock = clock
+        self._decided_up_to = decided_up_to
         self._turn = turn
         self._votes: dict[Shard, PrepareResponse] = {}
         self._response = b""
+        self._early: EarlyCommit | None = None
         self._if_aborted: Outcome | None = None
 
     def begin(self) -> tuple[ShardRequest, ...]:
@@ -147,7 +157,23 @@ class Attempt:
             self.outcome = response
             if self._client is not None:  # The anchor stores the response only for a client that can retry.
                 self._response = response.encode()
-        return self._requests(self.machine.on_yes(shard, answer.matched))
+            self._early = self._early_commit()
+        early_at = 0 if self._early is None else self._clock()
+        return self._requests(self.machine.on_yes(shard, answer.matched, early_at))
+
+    def _early_commit(self) -> EarlyCommit | None:
+        """Return what the participants keep until the decision, or None if that could become too much."""
+        anchor = self.machine.anchor
+        vote = self._votes[anchor].index
+        decided_up_to = self._decided_up_to()
+        if (
+            vote - decided_up_to > limits.EARLY_COMMIT_DISTANCE_MAX
+            or len(self._response) > limits.EARLY_COMMIT_RESPONSE_SIZE_BYTES_MAX
+        ):
+            return None
+        return EarlyCommit(
+            anchor=anchor, anchor_vote=vote, decided_up_to=decided_up_to, response=self._response
+        )
 
     def _on_decided(self, answer: DecideResponse | KvnodeError | NotSent) -> tuple[ShardRequest, ...]:
         if isinstance(answer, NotSent):
@@ -216,9 +242,10 @@ class Attempt:
                 commit=action.commit,
                 succeeded=action.succeeded,
                 response=self._response,
+                committed_at=action.committed_at,
                 request=None if action.commit else self._client,
             )
             return ShardRequest(anchor, decide)
         if isinstance(action, Forget):
             return forget(txn, anchor)
-        return resolve(txn, action.shard, action.commit, action.succeeded, action.committed_at)
+        return resolve(txn, action.shard, action.commit, action.succeeded, action.committed_at, self._early)

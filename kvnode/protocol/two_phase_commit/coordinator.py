@@ -8,7 +8,8 @@ section 3.1.1, for responding to the client before that record exists (parallel 
 Invariants:
 
 - The client sees a commit, and COMMIT is requested, only after every participant has voted yes.
-- ABORT is never requested after the client has seen a commit.
+- ABORT is never requested after the client has seen a commit. That commit is certain, so the participants
+  may apply it before the anchor has recorded it (an early commit).
 - If all participants have voted yes, a push commits the transaction. The client and the participants
   therefore see an abort only after the anchor's log has recorded it, or if one participant never votes.
 """
@@ -20,7 +21,7 @@ from enum import StrEnum
 from typing import Final
 
 from kvnode.invariant import invariant
-from kvnode.protocol.two_phase_commit.participant import State, next_state
+from kvnode.protocol.two_phase_commit.participant import State, branch_of_votes, next_state
 from kvnode.types import Hlc, Shard, Txn, Value
 
 
@@ -70,14 +71,16 @@ class Prepare(Value):
 class Decide(Value):
     """The action of asking the anchor to commit or to abort. For a commit, `succeeded` selects the branch."""
 
-    __slots__ = ("commit", "succeeded")
+    __slots__ = ("commit", "committed_at", "succeeded")
 
-    def __init__(self, commit: bool, succeeded: bool) -> None:
+    def __init__(self, commit: bool, succeeded: bool, committed_at: Hlc = 0) -> None:
         self.commit = commit
         self.succeeded = succeeded
+        self.committed_at = committed_at
+        """The timestamp of an early commit. Otherwise it is 0, and the anchor chooses one."""
 
     def _fields(self) -> tuple[object, ...]:
-        return self.commit, self.succeeded
+        return self.commit, self.succeeded, self.committed_at
 
 
 class Resolve(Value):
@@ -124,14 +127,10 @@ class Coordinator:
         """The reason for an abort, as text for people."""
         self._matched: dict[Shard, bool] = {}
         self._resolved: dict[Shard, None] = {}
+        self._is_early = False
 
     def _transition(self, event: Event) -> None:
         self.state = next_state(TRANSITIONS, self.state, event, self.txn)
-
-    @property
-    def succeeded(self) -> bool:
-        """True if the comparisons hold in all shards that have voted so far."""
-        return all(matched for matched in self._matched.values())
 
     @property
     def awaits_decision(self) -> bool:
@@ -147,15 +146,21 @@ class Coordinator:
         self._transition(Event.BEGIN)
         return tuple(Prepare(shard) for shard in self.participants)
 
-    def on_yes(self, shard: Shard, matched: bool) -> tuple[Action, ...]:
-        """Handle a shard's durable yes vote. `matched` is true if its comparisons hold."""
+    def on_yes(self, shard: Shard, matched: bool, early_at: Hlc = 0) -> tuple[Action, ...]:
+        """Handle a shard's durable yes vote. `matched` is true if its comparisons hold.
+
+        If this is the last vote and `early_at` is set, the participants commit early with that timestamp.
+        """
         if self.state is not State.PREPARING:
             return ()
         self._matched[shard] = matched
-        if len(self._matched) < len(self.participants):
+        succeeded = branch_of_votes(list(self._matched.values()), len(self.participants))
+        if succeeded is None:
             return ()
         self._transition(Event.ALL_VOTED_YES)
-        return (Decide(True, self.succeeded),)
+        self._is_early = early_at != 0
+        resolves = self._resolve_others(True, succeeded, early_at) if self._is_early else ()
+        return (Decide(True, succeeded, early_at), *resolves)
 
     def on_refused(self, reason: str) -> tuple[Action, ...]:
         """Abort in all shards at once. Call this only if a shard has not voted and never will."""
@@ -182,8 +187,8 @@ class Coordinator:
             return self._resolve_others(False, False, 0)
         self._transition(Event.ANCHOR_COMMITTED)
         # The entry that recorded the decision also applied the anchor's own part.
-        self._resolved[self.anchor] = None
-        return self._resolve_others(True, succeeded, committed_at) or self._end()
+        resolves = () if self._is_early else self._resolve_others(True, succeeded, committed_at)
+        return resolves + self.on_resolved(self.anchor)
 
     def on_decision_lost(self) -> tuple[Action, ...]:
         """Handle the failure of the request for a decision."""
@@ -193,12 +198,11 @@ class Coordinator:
 
     def on_resolved(self, shard: Shard) -> tuple[Action, ...]:
         """Record that a participant has durably applied the outcome."""
-        if self.state is not State.COMMITTING:
+        if self.state is not State.COMMITTING and not (self.state is State.PREPARED and self._is_early):
             return ()
         self._resolved[shard] = None
-        return self._end() if len(self._resolved) == len(self.participants) else ()
-
-    def _end(self) -> tuple[Action, ...]:
+        if len(self._resolved) < len(self.participants):
+            return ()
         self._transition(Event.ALL_RESOLVED)
         return (Forget(),)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from kvapi.v1 import two_phase_commit_pb2
-from kvnode.codec.messages import ForgetCommand, ResolveRequest, TransactionId
+from kvnode.codec.messages import EarlyCommit, ForgetCommand, ResolveRequest, TransactionId
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.types import Hlc, Shard, Txn, Value
 
@@ -69,11 +69,18 @@ def forget(txn: Txn, anchor: Shard) -> ShardRequest:
     return ShardRequest(anchor, ForgetCommand(transactions=[id_of(txn)]))
 
 
-def resolve(txn: Txn, shard: Shard, commit: bool, succeeded: bool, committed_at: Hlc) -> ShardRequest:
+def resolve(
+    txn: Txn, shard: Shard, commit: bool, succeeded: bool, committed_at: Hlc, early: EarlyCommit | None = None
+) -> ShardRequest:
     """Return the request that sends a transaction's outcome to a participant."""
     return ShardRequest(
         shard,
         ResolveRequest(
-            transaction=id_of(txn), shard=shard, commit=commit, succeeded=succeeded, committed_at=committed_at
+            transaction=id_of(txn),
+            shard=shard,
+            commit=commit,
+            succeeded=succeeded,
+            committed_at=committed_at,
+            early=early,
         ),
     )

@@ -72,3 +72,11 @@ def next_state(table: dict[tuple[State, E], State], state: State, event: E, txn:
     invariant(following is not None, "transaction %s: %s is invalid in state %s", txn, event, state)
     assert following is not None
     return following
+
+
+def branch_of_votes(matched: list[bool], participants: int) -> bool | None:
+    """Return the branch that a transaction commits, which is True for `then`, or None if a vote is missing.
+
+    This is the commit rule of invariant 10. `matched` says for each vote if that shard's comparisons hold.
+    """
+    return None if len(matched) < participants else all(matched)

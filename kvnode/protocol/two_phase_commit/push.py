@@ -4,8 +4,8 @@ Each function is a generator, and the caller decides when to run it. It yields e
 the response, or a list of requests and receives a list with the response or the exception of each.
 
 Invariant 10: a push commits a transaction if all its participants have voted, because the client may have
-its response. It aborts the transaction only after one participant has durably refused its vote. See Taft et
-al. 2020, section 3.1.1.
+its response, or if one of them has committed it. It aborts the transaction only after one participant has
+durably refused its vote. See Taft et al. 2020, section 3.1.1.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from kvnode.protocol.two_phase_commit.messages import (
     id_of,
     resolve,
 )
+from kvnode.protocol.two_phase_commit.participant import branch_of_votes
 from kvnode.protocol.two_phase_commit.results import merge_votes
 from kvnode.types import Hlc, Shard, Txn
 
@@ -46,14 +47,22 @@ def force_decision(txn: Txn, anchor: Shard) -> Steps[DecideResponse]:
     others = [shard for shard in status.participants if shard != anchor]
     answers = yield [_push_request(txn, shard) for shard in others]
     request = DecideRequest(transaction=id_of(txn), anchor=anchor)
-    # One refusal suffices, even if other shards are unreachable. If a participant has already applied a
-    # commit, the anchor has recorded it and ignores the abort.
-    if all(isinstance(answer, Exception) or answer.state == PREPARED for answer in answers):
+    received = [answer for answer in answers if not isinstance(answer, Exception)]
+    early = next((answer for answer in received if answer.state == COMMITTED), None)
+    # One commit or one refusal suffices, even if other shards are unreachable. A participant forgets a commit
+    # only after the anchor has recorded it, and the anchor then ignores the abort.
+    if early is not None:
+        request.commit = True
+        request.succeeded = early.succeeded
+        request.committed_at = early.committed_at
+        request.response = early.response
+    elif all(answer.state == PREPARED for answer in received):
         _raise_first(answers)
         statuses = dict(zip([anchor, *others], [status, *answers], strict=True))
         votes = {shard: each.vote or PrepareResponse() for shard, each in statuses.items()}
-        request.commit = True
-        request.succeeded = all(vote.matched for vote in votes.values())
+        succeeded = branch_of_votes([vote.matched for vote in votes.values()], len(statuses))
+        request.commit = succeeded is not None
+        request.succeeded = bool(succeeded)
         request.response = _response_to_store(txn, status.layout, votes)
     decision: DecideResponse = yield ShardRequest(anchor, request)
     return decision

@@ -6,7 +6,7 @@ from .mutant import Change, Mutant
 
 TRANSACTIONS = "kvnode.shard.transaction_table"
 EVALUATE = "kvnode.shard.evaluate"
-COORDINATORS = "kvnode.transactions.coordinators"
+COLLECT = "kvnode.transactions.collect"
 REQUESTS = "kvnode.shard.transaction_requests"
 PUSHES = "kvnode.transactions.pushes"
 LOCKS = "kvnode.concurrency.lock_wait_queue"
@@ -59,8 +59,8 @@ MUTANTS = (
         (
             Change(
                 f"{PROTOCOL}.push",
-                "if all(isinstance(answer, Exception) or",
-                "if False and all(isinstance(answer, Exception) or",
+                "elif all(answer.state == PREPARED",
+                "elif False and all(answer.state == PREPARED",
             ),
         ),
     ),
@@ -68,13 +68,32 @@ MUTANTS = (
         "push-commits-without-all-votes",
         "A push commits a transaction for which only some shards have voted.",
         ("transactions", "mixed"),
-        (Change(f"{PROTOCOL}.push", "or answer.state == PREPARED for", "or True for"),),
+        (Change(f"{PROTOCOL}.push", "all(answer.state == PREPARED for", "all(True for"),),
     ),
     Mutant(
         "push-ignores-comparisons",
         "A push commits the first branch even if a comparison has failed.",
         ("transactions", "mixed"),
-        (Change(f"{PROTOCOL}.push", "all(vote.matched for vote in votes.values())", "True"),),
+        (Change(f"{PROTOCOL}.push", "request.succeeded = bool(succeeded)", "request.succeeded = True"),),
+    ),
+    Mutant(
+        "push-ignores-early-commit",
+        "A push takes a participant's early commit for a refusal, and makes the anchor abort.",
+        ("transactions", "mixed"),
+        (Change(f"{PROTOCOL}.push", "    if early is not None:\n", "    if False:\n"),),
+    ),
+    Mutant(
+        "early-commit-not-kept",
+        "A participant evicts an early commit before the anchor has decided, so a push aborts the rest.",
+        ("transactions", "mixed"),
+        (
+            Change(TRANSACTIONS, "        elif outcome.early is not None:\n", "        elif False:\n"),
+            Change(
+                "kvnode.limits",
+                "TRANSACTION_OUTCOMES_PER_SHARD_MAX = 16_384\n",
+                "TRANSACTION_OUTCOMES_PER_SHARD_MAX = 0\n",
+            ),
+        ),
     ),
     Mutant(
         "vote-ignores-the-request-id",
@@ -96,8 +115,8 @@ MUTANTS = (
         (
             Change(
                 TRANSACTIONS,
-                "self._remember(txn, TxnOutcome(True, command.succeeded, now), tuple(others))",
-                "TxnOutcome(True, command.succeeded, now, tuple(others))",
+                "        return self._remember(txn, outcome), prepared\n",
+                "        return outcome, prepared\n",
             ),
         ),
     ),
@@ -134,10 +153,10 @@ MUTANTS = (
         ("transactions", "calm"),
         (
             Change(
-                COORDINATORS,
+                COLLECT,
                 "if before and all(found[other].fingerprint == before[other].fingerprint "
                 "for other in found):",
-                "if True:",
+                "if before:",
             ),
         ),
     ),
@@ -220,9 +239,9 @@ MUTANTS = (
         ("transactions", "calm"),
         (
             Change(
-                f"{PROTOCOL}.coordinator",
-                "        if len(self._matched) < len(self.participants):\n",
-                "        if len(self._matched) < len(self.participants) // 2 + 1:\n",
+                f"{PROTOCOL}.participant",
+                "len(matched) < participants else",
+                "len(matched) < participants // 2 + 1 else",
             ),
         ),
     ),

@@ -10,12 +10,9 @@ from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvnode import limits
 from kvnode.concurrency.lock_wait_queue import WOUND_AFTER
 from kvnode.errors import DeadlineExpired, NoLeader, Overloaded, Unavailable
-from kvnode.observability.stages import LOCK_WAIT, Timeline
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.protocol.two_phase_commit.participant import State
-from kvnode.shard.evaluate import locks_of
 from kvnode.types import Txn
-from tests.support.messages import to_generated
 from tests.support.state_machine import Part, delete, get, part, put, ranged, txn, txn_to_proto
 from tests.support.two_phase_harness import PUSH_AFTER, TwoPhaseHarness, simulated, yield_to_loop
 
@@ -458,60 +455,18 @@ async def test_lowest_prepare_index_is_that_of_the_first_conflicting_writer(
     assert harness.local.locks.lowest_prepare_index(harness.replica, wanted) == first.index
 
 
-@pytest.mark.parametrize(("rounds", "quiet"), [(0, False), (1, True)])
-@simulated
-async def test_until_unlocked_waits_for_writers_a_bounded_number_of_rounds(
-    harness: TwoPhaseHarness, rounds: int, quiet: bool
-) -> None:
-    await harness.lock(OLD, put(b"k"))
-    await harness.lock(YOUNG, get(b"j"))
-    wanted = locks_of(to_generated(part(get(b"k"), get(b"j"))))
-    waiting = asyncio.ensure_future(
-        harness.local.locks.until_unlocked(harness.replica, wanted, rounds, harness.context())
-    )
-    await yield_to_loop()
-    await harness.decide(OLD)
-    assert await waiting is quiet
-
-
-@simulated
-async def test_until_unlocked_returns_false_at_the_deadline(harness: TwoPhaseHarness) -> None:
-    await harness.lock(OLD, put(b"k"))
-    begun = harness.loop.time()
-    assert not await harness.local.locks.until_unlocked(
-        harness.replica, Locks(reads=(b"k",)), 3, harness.context(0.5)
-    )
-    assert harness.loop.time() == pytest.approx(begun + 0.5)
-
-
-@simulated
-async def test_until_unlocked_records_its_wait_as_a_lock_wait(harness: TwoPhaseHarness) -> None:
-    await harness.lock(OLD, put(b"k"))
-    timeline = Timeline(harness.loop.time, "txn/collect", 0, None, None)
-    context = harness.context(0.5).with_timeline(timeline)
-    await harness.local.locks.until_unlocked(harness.replica, Locks(reads=(b"k",)), 3, context)
-    timeline.finish()
-    assert timeline.sums()[LOCK_WAIT] == pytest.approx(0.5)
-
-
 # ---- work (invariant 15) ----
 
 
-@pytest.mark.parametrize("kind", ["transactions", "reads"])
 @simulated
-async def test_release_wakes_many_large_waiters_over_several_iterations(
-    harness: TwoPhaseHarness, kind: str
-) -> None:
+async def test_release_wakes_many_large_waiters_over_several_iterations(harness: TwoPhaseHarness) -> None:
     await harness.lock(OLD, put(b"k"))
     await harness.lock(MIDDLE, put(b"other"))
     wanted = Locks(reads=(*(b"%d" % number for number in range(127)), b"k"))
     woken: list[int] = []
 
     async def wait(number: int) -> None:
-        if kind == "reads":
-            assert await harness.local.locks.until_unlocked(harness.replica, wanted, 3, harness.context())
-        else:
-            await until_free(harness, wanted, me=txn(100 + number, 100 + number))
+        await until_free(harness, wanted, me=txn(100 + number, 100 + number))
         woken.append(number)
 
     waiting = asyncio.gather(*map(wait, range(200)))

@@ -9,7 +9,7 @@ import pytest
 
 from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvnode import limits
-from kvnode.errors import Conflict, DeadlineExpired, InvalidRequest, NotLeader, Overloaded, StaleShardMap
+from kvnode.errors import DeadlineExpired, InvalidRequest, NotLeader, Overloaded, StaleShardMap
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.routing import session
 from kvnode.transactions.pushes import IN_FLIGHT_PER_ANCHOR_MAX, REQUEST_TIMEOUT
@@ -147,7 +147,8 @@ async def test_transactions_that_wait_for_the_anchor_commit_oldest_first_without
     revisions = [(await task).results[0].put.revision for task in tasks]
     assert revisions == sorted(revisions)
     await asyncio.sleep(0.5)
-    assert len(harness.replicas[1].machine.transactions.ended) == count
+    transactions = harness.replicas[1].machine.transactions
+    assert len(transactions.ended) + len(transactions.early_commits) == count
 
 
 @simulated
@@ -385,11 +386,10 @@ async def test_status_request_aborts_only_with_push_and_only_without_a_vote(
 
 
 @simulated
-async def test_lock_free_read_of_a_key_that_stays_locked_is_a_conflict(harness: TwoPhaseHarness) -> None:
-    """The conflict makes the coordinator fall back to taking locks."""
+async def test_lock_free_read_of_a_key_that_stays_locked_names_the_holder(harness: TwoPhaseHarness) -> None:
     await harness.lock(ONE, put(b"k"))
     collect = two_phase_commit_pb2.CollectRequest(shard=0, part=part(get(b"k"), ranged(b"k")))
-    with pytest.raises(Conflict):
+    with pytest.raises(DeadlineExpired, match=f"{ONE}"):
         await harness.participate(collect)
     assert harness.loop.time() <= PUSH_AFTER + 0.1
 

@@ -23,7 +23,7 @@ from tests.support.in_memory_cluster import (
     on_in_memory_cluster,
 )
 from tests.support.node_services import serve
-from tests.support.state_machine import put
+from tests.support.state_machine import get, put
 
 
 class Sent(NamedTuple):
@@ -140,6 +140,83 @@ async def test_uncontended_transaction_costs_four_entries_and_two_relayed_calls(
     assert list(second.decide.forget) == [first.decide.transaction]
     assert list(forget.forget.transactions) == [second.decide.transaction]
     assert not anchor.replicas[0].machine.transactions.unresolved_commits
+
+
+async def commit_without_release(nodes: InMemoryCluster, shard: int) -> kv_pb2.TxnRequest:
+    """Commit a transaction on shard 0 and `shard`, whose resolution in `shard` stays uncommitted."""
+    request = kv_pb2.TxnRequest(then=[put(key_in(nodes, each), b"first") for each in (0, shard)])
+    await serve(nodes.leader(0).kv, request)
+    nodes.leader(shard).replicas[shard].raft.commits_paused = True
+    await asyncio.sleep(0.01)
+    assert nodes.leader(shard).replicas[shard].machine.transactions.prepared
+    return request
+
+
+@on_in_memory_cluster
+async def test_next_transaction_follows_the_release_of_its_locks_in_the_log(nodes: InMemoryCluster) -> None:
+    other = other_leaders_shard(nodes)
+    raft = nodes.leader(other).replicas[other].raft
+    began = raft.log.last_index
+    second = asyncio.ensure_future(serve(nodes.leader(0).kv, await commit_without_release(nodes, other)))
+    await asyncio.sleep(0.01)
+    assert kinds(commands_after(nodes, other, began)) == ["prepare", "resolve", "prepare"]
+    raft.commits_paused = False
+    assert (await second).results[1].put.revision == began + 3
+
+
+@on_in_memory_cluster
+async def test_get_returns_a_committed_write_before_it_is_applied(nodes: InMemoryCluster) -> None:
+    """A range must wait instead, even from the lock queue."""
+    other = other_leaders_shard(nodes)
+    node = nodes.leader(other)
+    replica = node.replicas[other]
+    key = key_in(nodes, other)
+    await nodes.put(key)
+    await commit_without_release(nodes, other)
+    early = await serve(node.kv, kv_pb2.GetRequest(key=key))
+    locks = node.serving.local.locks
+    assert replica.machine.transactions.prepared
+    assert not locks.claims.try_claim(replica, Locks(reads=(key,)), locks.new_priority())
+    replica.raft.commits_paused = False
+    await nodes.until(lambda: not replica.machine.transactions.prepared)
+    late = await serve(node.kv, kv_pb2.GetRequest(key=key))
+    for response in (early, late):
+        response.ClearField("served")
+    assert (early.value, early.version, early) == (b"first", 2, late)
+
+
+@on_in_memory_cluster
+async def test_read_only_transaction_needs_one_read_index_for_each_shard(nodes: InMemoryCluster) -> None:
+    other = other_leaders_shard(nodes)
+    keys = [key_in(nodes, 0), key_in(nodes, other)]
+    await serve(nodes.leader(0).kv, kv_pb2.TxnRequest(then=[put(key, b"v") for key in keys]))
+    await asyncio.sleep(1)
+    with relay_messages() as sent:
+        response = await serve(nodes.leader(0).kv, kv_pb2.TxnRequest(then=map(get, keys)))
+    assert [result.get.value for result in response.results] == [b"v", b"v"]
+    assert sent == [Sent(name_of(nodes.leader(other)), ["ReadIndex"])]
+
+
+@on_in_memory_cluster
+async def test_read_only_transaction_does_not_return_what_a_lagging_replica_has(
+    nodes: InMemoryCluster,
+) -> None:
+    """The old value of the first key would even fail the comparison with an error."""
+    other = other_leaders_shard(nodes)
+    node = nodes.leader(0)
+    key = key_in(nodes, other)
+    await nodes.put(key, b"text")
+    await asyncio.sleep(1)
+    node.storage.driver.pause_applying(True)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(node.storage.flusher, "_limit_writes", lambda: None)
+        await serve(nodes.leader(other).kv, kv_pb2.PutRequest(key=key, value=b"7"))
+        request = kv_pb2.TxnRequest(
+            compare=[{"key": key, "number": 7}], then=[get(key), get(key_in(nodes, 0))]
+        )
+        reading = asyncio.ensure_future(serve(node.kv, request))
+        await asyncio.sleep(0.01)
+    assert (await reading).results[0].get.value == b"7"
 
 
 @on_in_memory_cluster

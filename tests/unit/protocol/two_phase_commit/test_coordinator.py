@@ -70,6 +70,16 @@ def test_unanimous_yes_leads_to_decide_resolve_and_forget() -> None:
     assert (machine.on_resolved(1), machine.state) == ((Forget(),), State.COMMITTED)
 
 
+def test_early_commit_is_forgotten_only_after_the_decision() -> None:
+    machine = coordinator()
+    machine.on_yes(1, True, 98)
+    machine.on_yes(2, True, 98)
+    resolves = (Resolve(1, True, True, 99), Resolve(5, True, True, 99))
+    assert machine.on_yes(5, True, 99) == (Decide(True, True, 99), *resolves)
+    assert (machine.on_resolved(1), machine.on_resolved(5), machine.state) == ((), (), State.PREPARED)
+    assert (machine.on_decided(True, True, 99), machine.state) == ((Forget(),), State.COMMITTED)
+
+
 def test_failed_comparison_on_one_shard_commits_the_else_branch() -> None:
     machine = coordinator()
     machine.on_yes(1, True)
@@ -134,7 +144,7 @@ EVENTS = {
     "yes": (lambda machine: machine.on_yes(1, True), [State.PREPARING]),
     "refused": (lambda machine: machine.on_refused("why"), [State.PREPARING]),
     "abandoned": (lambda machine: machine.abandon("why"), [State.PREPARING]),
-    "committed": (lambda machine: machine.on_decided(True, machine.succeeded, 5), DECIDING),
+    "committed": (lambda machine: machine.on_decided(True, all(machine._matched.values()), 5), DECIDING),
     "aborted": (lambda machine: machine.on_decided(False, False, 0), DECIDING),
     "decision lost": (lambda machine: machine.on_decision_lost(), DECIDING),
     "resolved": (lambda machine: machine.on_resolved(1), [State.COMMITTING]),
