@@ -140,9 +140,9 @@ class BackupCoordinator(Subsystem):
                 for name in names
             )
             responses = dict(zip(names, await asyncio.gather(*releases), strict=True))
-            commits = [commit for response in responses.values() for commit in response.commits]
-            commits += await self._late_commits(
-                vote for shard, name in leaders.items() for vote in responses[name].votes[shard].votes
+            commits = await self._commits_to_apply(
+                (vote for shard, name in leaders.items() for vote in responses[name].votes[shard].votes),
+                (commit for response in responses.values() for commit in response.commits),
             )
         except BaseException:
             self._renew_or_release(backup_id, members, False)
@@ -158,20 +158,27 @@ class BackupCoordinator(Subsystem):
             backup=backup_id, header=header, held_us=max(response.held_us for response in responses.values())
         )
 
-    async def _late_commits(
-        self, votes: Iterable[backup_peer_pb2.SnapshotVote]
+    async def _commits_to_apply(
+        self,
+        votes: Iterable[backup_peer_pb2.SnapshotVote],
+        applied: Iterable[backup_peer_pb2.CommittedTransaction],
     ) -> list[backup_peer_pb2.CommittedTransaction]:
-        """Return the commits of the transactions that have all votes in the snapshots, but no decision."""
+        """Return the commit of each transaction that has a vote in a snapshot and belongs in the backup.
+
+        Another snapshot has applied it, or it has all its votes in the snapshots and then commits.
+        """
         found: dict[Txn, list[backup_peer_pb2.SnapshotVote]] = {}
         for vote in votes:
             found.setdefault(Txn(vote.transaction.start, vote.transaction.id), []).append(vote)
+        known = {Txn(commit.transaction.start, commit.transaction.id): commit for commit in applied}
         complete = {
             txn: self._outcome_of(txn, own[0].anchor, succeeded)
             for txn, own in found.items()
             if (succeeded := branch_of_votes([vote.matched for vote in own], own[0].participants)) is not None
         }
         outcomes = await asyncio.gather(*complete.values())
-        return [commit_of(txn, end) for txn, end in zip(complete, outcomes, strict=True) if end.committed]
+        late = [commit_of(txn, end) for txn, end in zip(complete, outcomes, strict=True) if end.committed]
+        return [known[txn] for txn in found if txn in known] + late
 
     async def _outcome_of(self, txn: Txn, anchor: Shard, succeeded: bool) -> TxnOutcome:
         try:

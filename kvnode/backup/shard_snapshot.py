@@ -150,8 +150,8 @@ class ShardSnapshot:
         self, commits: Iterable[CommittedTransaction]
     ) -> Iterable[tuple[bytes, Version]]:
         written: dict[bytes, Version] = {}
-        by_txn = {Txn(commit.transaction.start, commit.transaction.id): commit for commit in commits}
-        for txn, commit in by_txn.items():  # Several shards may report one commit.
+        for commit in commits:
+            txn = Txn(commit.transaction.start, commit.transaction.id)
             index, effects = self._staged.get((txn, commit.succeeded), (0, []))
             for effect in effects:
                 if effect.key.startswith(self._prefix):

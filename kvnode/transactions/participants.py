@@ -286,7 +286,8 @@ class _Collect(_ShardRequest):
         self._request = request
 
     def advance(self) -> None:
-        """Read the local replica."""
+        """Read the local replica. A follower refuses, so that the caller learns which node is the leader."""
+        self.leader_replica(self._request.shard)
         part = self._request.part or TransactionPart()
         self.run(
             CollectPart(self.services, self.context, self._request.shard, part, STRONG, None), self.finish

@@ -394,6 +394,14 @@ async def test_lock_free_read_of_a_key_that_stays_locked_names_the_holder(harnes
     assert harness.loop.time() <= PUSH_AFTER + 0.1
 
 
+@simulated
+async def test_follower_refers_a_lock_free_read_to_the_leader(harness: TwoPhaseHarness) -> None:
+    """A node without a replica would otherwise keep asking random followers, including degraded ones."""
+    harness.follow("2", 0)
+    with pytest.raises(NotLeader):
+        await harness.participate(two_phase_commit_pb2.CollectRequest(shard=0, part=part(get(b"k"))))
+
+
 # ---- recovery ----
 
 

@@ -101,6 +101,19 @@ async def test_backup_contains_an_acknowledged_transaction_without_a_decision(
     assert sorted(backup) == sorted(keys)
 
 
+@on_simulated_cluster(shards=2)
+async def test_backup_does_not_pass_on_commits_that_no_snapshot_needs(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """Each shard keeps the last early commit of each anchor, so their number grows quadratically."""
+    await kv.txn().then(*(Put(key, "v") for key in spread(b"k", 2, 2))).commit()
+    await asyncio.sleep(1)
+    node = cluster.node("n3")
+    assert any(replica.machine.transactions.early_commits for replica in node.replicas.values())
+    begun = await backup_stub(cluster, "n3").BeginBackup(BeginBackupRequest())
+    assert node.serving.backups._running[begun.backup].commits == []
+
+
 @on_simulated_cluster()
 async def test_unreleased_commit_pause_expires_and_aborts_the_backup(
     cluster: SimulatedCluster, kv: AsyncClient
