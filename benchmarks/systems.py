@@ -14,8 +14,8 @@ import sys
 import tempfile
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from contextlib import ExitStack, asynccontextmanager
 from functools import cache
 from pathlib import Path
 from typing import Any, ClassVar, Self
@@ -23,9 +23,12 @@ from unittest.mock import patch
 
 import grpc
 
+import kvclient
+from benchmarks.delay import delayed
 from benchmarks.loaders import WARM_UP_S, build_grpcload
 from benchmarks.measure import kvctl
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc
+from kvclient._backend import async_
 from kvcommon.credentials import ANY_NODE, DIRECTORY_VARIABLE, Credentials
 from kvcommon.hashing import shard_of
 from kvcommon.keyspaces import prefix_of
@@ -183,6 +186,7 @@ class Kvnode(System):
             and write only this prefix.
         etcd: Whether the nodes have ports for etcd's API.
         start: Whether to start the nodes, and wait until the preferred nodes lead.
+        round_trip_ms: The delay to add to a round trip between nodes.
     """
 
     name = "kvnode"
@@ -210,6 +214,7 @@ class Kvnode(System):
         tls_prefix: str = "",
         etcd: bool = False,
         start: bool = True,
+        round_trip_ms: float = 0,
     ) -> None:
         super().__init__(ports=nodes)
         self._python = python
@@ -226,7 +231,10 @@ class Kvnode(System):
             command=[*python, "-m", "kvnode", "run", "--config", "{config}"],
             etcd=etcd,
         )
+        self._advertised = self._cleanup.enter_context(delayed(self.addresses, round_trip_ms))
         self._cleanup.callback(self.playground.down)
+        if round_trip_ms:
+            self._advertise_proxies()
         if not start:
             return
         try:
@@ -238,6 +246,23 @@ class Kvnode(System):
         except BaseException:
             self.close()
             raise
+
+    def _advertise_proxies(self) -> None:
+        for node, own in zip(self.playground.nodes, self._advertised, strict=True):
+            text = node.config_path.read_text().replace("[node]\n", f'[node]\nadvertise = "{own}"\n')
+            for member, proxy in zip(self.playground.nodes, self._advertised, strict=True):
+                text = text.replace(f'{member.name} = "{member.address}"', f'{member.name} = "{proxy}"')
+            node.config_path.write_text(text)
+
+    @asynccontextmanager
+    async def client(self) -> AsyncIterator[kvclient.AsyncClient]:
+        """Connect the SDK to a cluster without TLS, so that it bypasses the delay between the nodes."""
+        # Clients and peers share a port, so the SDK learns the addresses of the proxies from the nodes.
+        direct = dict(zip(self._advertised, self.addresses, strict=True))
+        open_channel = async_.open_channel
+        with patch.object(async_, "open_channel", lambda target, *more: open_channel(direct[target], *more)):
+            async with kvclient.connect(f"kv://{','.join(direct)}") as client:
+                yield client
 
     def _start_with_tls(self, prefix: str) -> None:
         authority = CertificateAuthority.create(self.directory / "certificates")
@@ -347,6 +372,7 @@ class Etcd(System):
         program: The path of etcd.
         launcher: The command that starts the program, if any.
         tls: Whether clients use mutual TLS.
+        round_trip_ms: The delay to add to a round trip between nodes.
     """
 
     name = "etcd"
@@ -359,11 +385,14 @@ class Etcd(System):
     tails: ClassVar[Mapping[str, str]] = {GET_EVENTUAL: "3801"}
     """The eventual get is a serializable range, which a node serves from its local state."""
 
-    def __init__(self, program: str, *, launcher: Sequence[str] = (), tls: bool = False) -> None:
+    def __init__(
+        self, program: str, *, launcher: Sequence[str] = (), tls: bool = False, round_trip_ms: float = 0
+    ) -> None:
         super().__init__(ports=6)
         self._command = [*launcher, program, f"--quota-backend-bytes={8 << 30}"]
         self.version = etcd_version(program)
         self._killed = -1
+        self._advertised = self._cleanup.enter_context(delayed(self.peer_addresses, round_trip_ms))
         try:
             if tls:
                 authority = CertificateAuthority.create(self.directory / "certificates")
@@ -383,7 +412,7 @@ class Etcd(System):
     def _start(self, number: int) -> subprocess.Popen[bytes]:
         client = f"{'https' if self.credentials else 'http'}://{self._address(number)}"
         peer = f"http://{self._address(number + 3)}"
-        peers = ",".join(f"n{at}=http://{self._address(at + 3)}" for at in range(3))
+        peers = ",".join(f"n{at}=http://{address}" for at, address in enumerate(self._advertised))
         command = [
             *self._command,
             "--name",
@@ -401,7 +430,12 @@ class Etcd(System):
             "--initial-cluster",
             peers,
         ]
-        command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
+        command += [
+            "--listen-peer-urls",
+            peer,
+            "--initial-advertise-peer-urls",
+            f"http://{self._advertised[number]}",
+        ]
         process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         self._cleanup.callback(process.wait)
         self._cleanup.callback(process.kill)
