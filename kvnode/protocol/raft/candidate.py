@@ -68,7 +68,7 @@ def on_request_vote(r: Raft, request: election_pb2.RequestVoteRequest, token: ob
     if request.pre_vote:
         answer.granted = request.term > r.term and up_to_date and not is_sticky
         answer.term = request.term if answer.granted else r.term
-    elif request.term >= r.term and not (is_sticky and request.term > r.term):
+    elif request.term >= r.term and not is_sticky:
         if request.term > r.term:
             r.become_follower(request.term, "", now)
             if request.leadership_transfer:
@@ -82,7 +82,8 @@ def on_request_vote(r: Raft, request: election_pb2.RequestVoteRequest, token: ob
             r.vote = candidate
             r.reset_election_deadline(now)
     else:
-        # A voter that still hears its leader does not even adopt the higher term (section 4.2.3).
+        # A voter that still hears its leader does not even adopt the higher term (section 4.2.3). If a late
+        # response has already taught it that term, it still refuses, because the leader's lease relies on it.
         answer.term = r.term
     r.out_answers.append(OutgoingResponse(token, answer))
 

@@ -223,6 +223,17 @@ def test_voter_with_a_live_leader_rejects_votes_and_keeps_its_term(pre: bool) ->
     assert raft.ask_vote("c", 9, now=100.81, pre=pre).granted
 
 
+def test_leader_stickiness_outlasts_a_higher_term_from_a_late_response() -> None:
+    """The leader does not know of that term, so its lease still relies on this voter."""
+    raft = DrivenRaft(term=1)
+    raft.on_time(raft.deadline)
+    assert raft.heartbeat("b", 1, now=110.0)
+    raft.voted("c", 2, granted=False, pre=True, now=110.1)
+    assert raft.term == 2
+    assert not raft.ask_vote("c", 2, now=110.2).granted
+    assert raft.ask_vote("c", 2, now=110.81).granted
+
+
 def test_leadership_transfer_overrides_leader_stickiness() -> None:
     """The leader itself requested the election (section 3.10)."""
     raft = DrivenRaft(term=1)
