@@ -327,8 +327,9 @@ class Election(Section):
     leader_lease: bool = False
     """Serve strong reads under a leader lease, which saves a quorum round trip for each batch of reads.
 
-    This is correct only while every clock stays within `clock.drift_max`. A lease lasts
-    timeout_ms_min * (1 - drift) / (1 + drift) from the time its quorum round was sent.
+    This is correct only while every clock stays within `clock.drift_max`, and all nodes have the same
+    `timeout_ms_min` and `clock.drift_max`. A lease lasts timeout_ms_min * (1 - drift) from the time its
+    quorum round was sent.
     """
 
 
