@@ -1,7 +1,7 @@
 """Validates and encodes lease requests and the expiry options of writes.
 
 Lease requests need no request id and are retried like reads. Renewing or revoking twice is harmless, and a
-lease whose grant got no response has no keys and expires by itself.
+lease whose grant got no response has no keys and expires by itself. `PendingGrant` is the exception.
 """
 
 from __future__ import annotations
@@ -12,13 +12,16 @@ from collections.abc import Sequence
 from typing import Any
 
 from kvapi.v1 import kv_pb2
-from kvclient._requests import PUT, Call, Method, invalid, is_whole, quoted, seconds
+from kvclient._request_ids import RequestIds
+from kvclient._requests import PUT, TXN, Call, Method, invalid, is_whole, quoted, seconds
+from kvclient.errors import KvError, RequestIdExpired
 from kvclient.types import Consistency, Duration, StrOrBytes
 
 KEY_TTL_S = (0.1, 100 * 365 * 86_400)
 LEASE_TTL_S = (5, 86_400)
 RENEW_LEASES_MAX = 10_000
 RENEW_KEYS_MAX = 500
+_UNREACHABLE_REVISION = (1 << 64) - 1
 GRANT = Method("Grant")
 RENEW = Method("Renew")
 REVOKE = Method("Revoke")
@@ -86,6 +89,57 @@ def expiring(
 def grant_call(key: bytes, ttl: float) -> Call:
     """Build a request for a lease in the shard of `key`."""
     return Call(GRANT, kv_pb2.GrantRequest(key=key, ttl_ms=ttl_ms(ttl)), key, Consistency.STRONG)
+
+
+class PendingGrant:
+    """A transaction with a `new_lease`, from before it is sent until the client knows its outcome.
+
+    Without the response, the client has no lease id to revoke. It has the request id, which is therefore
+    kept until `end`, so that the servers keep the result too.
+    """
+
+    def __init__(self, call: Call, request_ids: RequestIds) -> None:
+        self._call = call
+        self._request_ids = request_ids
+        call.executes_once = False  # The executor would end the id after the last attempt.
+        request_ids.begin(call)
+
+    def cancel_call(self) -> Call:
+        """Build a transaction that has the same request id and no effect.
+
+        Only one of the two executes (invariant 12). The response therefore either names the lease, or proves
+        that there will never be one. A stored result is returned only to a request that names the same keys,
+        so the operations move to a branch that is never taken.
+        """
+        request = self._request_ids.copy_request(self._call)
+        operations = [*request.then, *request.otherwise]
+        for operation in operations:
+            if operation.HasField("put"):
+                operation.put.ClearField("new_lease")
+        compares = [
+            kv_pb2.Compare(
+                key=compare.key, operator=kv_pb2.COMPARE_OPERATOR_NOT_EQUAL, revision=_UNREACHABLE_REVISION
+            )
+            for compare in request.compare
+        ]
+        empty = kv_pb2.TxnRequest(compare=compares, otherwise=operations, request=request.request)
+        call = Call(TXN, empty, None, Consistency.STRONG, empty.ByteSize(), anchor=self._call.anchor)
+        call.executes_once = False
+        return call
+
+    def end(self) -> None:
+        """Let the servers forget the result."""
+        self._request_ids.end(self._call)
+
+
+def is_result_gone(error: KvError) -> bool:
+    """Return True if `error` says that the shard no longer has the result of a request id."""
+    return isinstance(error, RequestIdExpired) or "executed" in error.metadata
+
+
+def granting_put(response: kv_pb2.TxnResponse) -> kv_pb2.PutResponse | None:
+    """Return the result of the first put with a `new_lease`, or None if no lease was granted."""
+    return next((result.put for result in response.results if result.put.lease), None)
 
 
 def renew_call(anchor: bytes, leases: Sequence[int], keys: Sequence[kv_pb2.LeasedKey]) -> Call:

@@ -10,6 +10,7 @@ Invariants:
 
 from __future__ import annotations
 
+import copy
 import os
 import time
 from contextlib import AbstractContextManager
@@ -113,6 +114,11 @@ class RequestIds:
             with self._mutex:
                 call.request_id = None
                 session.end(sequence)
+
+    def copy_request(self, call: Call) -> Any:
+        """Return a copy of an operation's request, whose id `renew` may be changing on another thread."""
+        with self._mutex:
+            return copy.deepcopy(call.request)
 
     def renew(self, call: Call, clock: int) -> bool:
         """Move an operation whose id was rejected, and all later ones, to a new client id.

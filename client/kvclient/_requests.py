@@ -123,7 +123,7 @@ class Call:
         """The requested level, or None for an operation on cluster metadata."""
         self.strong = consistency is _STRONG
         self.executes_once = self.strong and method.is_write
-        """True if the request carries a request id, so that it takes effect at most once."""
+        """True if the executor gives the request an id, so that it takes effect at most once."""
         self.is_repeatable = self.executes_once or not method.is_write
         """True if a retry is safe even after an attempt with an unknown outcome."""
         self.continues_txn = False

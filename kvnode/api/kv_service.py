@@ -167,6 +167,8 @@ class KvService:
         proposer = services.proposer
         if isinstance(request, PutRequest):
             kv.check_put(request)
+            if request.new_lease is not None:
+                raise lease.misplaced_new_lease("new_lease")
             lease.check_put(request, shard_map)
             proposer.check_generation(request.session)
             if request.consistency == EVENTUAL:

@@ -2030,6 +2030,60 @@ class RequestId(protobuf.Message):
         return decoded
 
 
+class NewLease(protobuf.Message):
+    """The message `kvapi.v1.NewLease`."""
+
+    __slots__ = ("clock_drift_ppm_max", "owner", "shard", "ttl_ms")
+
+    def __init__(
+        self, *, ttl_ms: int = 0, owner: int = 0, shard: int = 0, clock_drift_ppm_max: int = 0
+    ) -> None:
+        self.ttl_ms = ttl_ms
+        self.owner = owner
+        self.shard = shard
+        self.clock_drift_ppm_max = clock_drift_ppm_max
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.ttl_ms:
+            protobuf.write_uint64(out, 1, self.ttl_ms)
+        if self.owner:
+            protobuf.write_uint32(out, 2, self.owner)
+        if self.shard:
+            protobuf.write_uint32(out, 3, self.shard)
+        if self.clock_drift_ppm_max:
+            protobuf.write_uint32(out, 4, self.clock_drift_ppm_max)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> NewLease:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return NewLease.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.NewLease, data, parts_max)
+        return NewLease.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> NewLease:
+        """Read the message that extends to the offset `end`."""
+        decoded = NewLease()
+        while reader.at < end:
+            tag = reader.tag()
+            if tag == 8:
+                decoded.ttl_ms = reader.uint64()
+            elif tag == 16:
+                decoded.owner = reader.uint32()
+            elif tag == 24:
+                decoded.shard = reader.uint32()
+            elif tag == 32:
+                decoded.clock_drift_ppm_max = reader.uint32()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
 class PutRequest(protobuf.Message):
     """The message `kvapi.v1.PutRequest`."""
 
@@ -2043,6 +2097,7 @@ class PutRequest(protobuf.Message):
         "key",
         "key_text",
         "lease",
+        "new_lease",
         "request",
         "sequential",
         "session",
@@ -2052,6 +2107,7 @@ class PutRequest(protobuf.Message):
         "value_text",
     )
     REQUEST_FIELD: Final = 10
+    NEW_LEASE_FIELD: Final = 17
 
     def __init__(
         self,
@@ -2072,6 +2128,7 @@ class PutRequest(protobuf.Message):
         keep_ttl: bool = False,
         keep_value: bool = False,
         extend_only: bool = False,
+        new_lease: NewLease | None = None,
     ) -> None:
         self.key = key
         self.value = value
@@ -2089,6 +2146,7 @@ class PutRequest(protobuf.Message):
         self.keep_ttl = keep_ttl
         self.keep_value = keep_value
         self.extend_only = extend_only
+        self.new_lease = new_lease
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -2124,6 +2182,8 @@ class PutRequest(protobuf.Message):
             protobuf.write_boolean(out, 15, self.keep_value)
         if self.extend_only:
             protobuf.write_boolean(out, 16, self.extend_only)
+        if self.new_lease is not None:
+            protobuf.write_blob(out, 17, self.new_lease.encode())
         return out.getvalue()
 
     @staticmethod
@@ -2173,6 +2233,8 @@ class PutRequest(protobuf.Message):
                 decoded.keep_value = reader.boolean()
             elif tag == 128:
                 decoded.extend_only = reader.boolean()
+            elif tag == 138 and decoded.new_lease is None:
+                decoded.new_lease = NewLease.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -2928,7 +2990,7 @@ class Served(protobuf.Message):
 class PutResponse(protobuf.Message):
     """The message `kvapi.v1.PutResponse`."""
 
-    __slots__ = ("acks", "found", "key", "operation_id", "revision", "served")
+    __slots__ = ("acks", "clock_drift_ppm_max", "found", "key", "lease", "operation_id", "revision", "served")
     SERVED_FIELD: Final = 15
 
     def __init__(
@@ -2939,6 +3001,8 @@ class PutResponse(protobuf.Message):
         acks: int = 0,
         key: bytes = b"",
         found: bool | None = None,
+        lease: int = 0,
+        clock_drift_ppm_max: int = 0,
         served: Served | None = None,
     ) -> None:
         self.revision = revision
@@ -2946,6 +3010,8 @@ class PutResponse(protobuf.Message):
         self.acks = acks
         self.key = key
         self.found = found
+        self.lease = lease
+        self.clock_drift_ppm_max = clock_drift_ppm_max
         self.served = served
 
     def encode(self) -> bytes:
@@ -2960,6 +3026,10 @@ class PutResponse(protobuf.Message):
             protobuf.write_blob(out, 4, self.key)
         if self.found is not None:
             protobuf.write_boolean(out, 5, self.found)
+        if self.lease:
+            protobuf.write_uint64(out, 6, self.lease)
+        if self.clock_drift_ppm_max:
+            protobuf.write_uint32(out, 7, self.clock_drift_ppm_max)
         if self.served is not None:
             protobuf.write_blob(out, 15, self.served.encode())
         return out.getvalue()
@@ -2989,6 +3059,10 @@ class PutResponse(protobuf.Message):
                 decoded.key = reader.blob()
             elif tag == 40:
                 decoded.found = reader.boolean()
+            elif tag == 48:
+                decoded.lease = reader.uint64()
+            elif tag == 56:
+                decoded.clock_drift_ppm_max = reader.uint32()
             elif tag == 122 and decoded.served is None:
                 decoded.served = Served.read(reader, reader.enter())
             else:

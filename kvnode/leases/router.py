@@ -91,8 +91,6 @@ class LeaseRouter:
     async def _grant(
         self, replica: Replica, request: kv_pb2.GrantRequest, context: RequestContext
     ) -> kv_pb2.GrantResponse:
-        count = len(replica.machine.expiry.leases.active) + 1
-        limits.admit(count, limits.LEASES_PER_SHARD_MAX, "leases are active", shard=replica.shard)
         grant = GrantCommand(ttl_ms=request.ttl_ms, shard=replica.shard, owner=request.owner)
         granted = await self.local.propose(replica, Command(grant=grant), context)
         assert isinstance(granted, Granted)

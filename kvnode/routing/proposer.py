@@ -5,6 +5,7 @@ A write is either rejected before it changes anything, or handed to its replica.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -19,7 +20,7 @@ from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.space import Space
 from kvnode.shard.budget import Budget, write_cost
-from kvnode.shard.evaluate import locks_of, written_keys
+from kvnode.shard.evaluate import locks_of, new_leases, written_keys
 from kvnode.shard.growth import growth_of, part_of
 from kvnode.shard.keyspace import commands as keyspace_commands
 from kvnode.shard.keyspace.history import ACTIVE, FOLLOWING, state_error
@@ -151,6 +152,7 @@ class Proposer:
             raise Unavailable(RESTORING_MESSAGE)
         count = len(replica.proposals) + 1
         limits.admit(count, limits.PROPOSALS_PER_SHARD_MAX, "writes are waiting", shard=replica.shard)
+        _admit_lease(replica, command)
         # The only intact copy of a shard must not propose a write to a corrupt row, because it could not
         # apply the entry.
         if replica.shard in self.corrupt_shards or len(replica.raft.voters) == 1:
@@ -238,6 +240,18 @@ class Proposer:
         timeline.enter(WAL_QUEUE)
         replica.accept(key, change, above, waiter, self.driver.time(), timeline.traceparent, ttl)
         self.driver.wake(replica.shard)
+
+
+def _admit_lease(replica: Replica, command: Command) -> None:
+    """Raise `Overloaded` if the shard has no room for the command's lease, and complete a `NewLease`."""
+    part = None if command.transact is None else command.transact.part
+    wanted = [] if part is None else new_leases(part.then)
+    if wanted or command.grant is not None:
+        count = len(replica.machine.expiry.leases.active) + 1
+        limits.admit(count, limits.LEASES_PER_SHARD_MAX, "leases are active", shard=replica.shard)
+    for lease in wanted:
+        lease.shard = replica.shard
+        lease.clock_drift_ppm_max = math.ceil(replica.raft.settings.clock_drift_max * 1e6)
 
 
 def _native_writes(command: Command) -> list[bytes]:

@@ -23,6 +23,7 @@ from kvnode.codec.messages import (
     IncrementRequest,
     IncrementResponse,
     KeyValue,
+    NewLease,
     PutResponse,
     RangeRequest,
     RangeResponse,
@@ -168,6 +169,12 @@ def check_puts(operations: Operations, state: State) -> None:
                 f"a sequential put was assigned the key {quote_key(put.key)}, which another operation in "
                 "the same branch also writes; use a different key for that operation",
             )
+
+
+def new_leases(operations: Operations) -> list[NewLease]:
+    """Return the `new_lease` of each put that has one. Together they stand for a single lease."""
+    puts = [operation.put for operation in operations]
+    return [put.new_lease for put in puts if put is not None and put.new_lease is not None]
 
 
 def has_sequential_put(operations: Operations) -> bool:

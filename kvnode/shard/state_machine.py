@@ -743,10 +743,27 @@ class StateMachine:
             results = reads.results(branch, index, "then" if succeeded else "otherwise")
         except (InvalidRequest, NotANumber, LeaseEnded) as error:
             return error
+        self._grant_new_lease(index, branch, results)
         self._apply_branch(branch, reads.versions, index, index, now)
         read_at = [SessionPosition(revision=index)]  # The router adds the shard's number.
         response = TxnResponse(succeeded=succeeded, results=results, read_at=read_at)
         return TxnResult(response.encode())
+
+    def _grant_new_lease(self, index: Index, branch: Operations, results: list[BatchResult]) -> None:
+        """Grant the lease that the branch's puts ask for, if any, and add it to them and to their results."""
+        lease = 0
+        for number, operation in enumerate(branch):
+            put = operation.put
+            if put is None or (wanted := put.new_lease) is None:
+                continue
+            if not lease:
+                grant = GrantCommand(ttl_ms=wanted.ttl_ms, shard=wanted.shard, owner=wanted.owner)
+                lease = self._on_grant(index, grant).lease
+            put.lease = lease
+            written = results[number].put
+            assert written is not None
+            written.lease = lease
+            written.clock_drift_ppm_max = wanted.clock_drift_ppm_max
 
     def _apply_branch(
         self, branch: Operations, known: Versions, revision: Index, place: Index, hlc: Hlc

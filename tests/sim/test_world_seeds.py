@@ -157,8 +157,8 @@ def test_simulator_catches_an_sdk_that_retries_with_a_new_request_id(monkeypatch
     def retry_with_new_id(self: Any, call: Any, *rest: Any) -> float | None:
         pause = on_failure(self, call, *rest)
         if pause is not None and call.in_doubt and call.executes_once:
-            self._request_ids.end(call)
-            self._request_ids.begin(call)
+            self.request_ids.end(call)
+            self.request_ids.begin(call)
         return pause
 
     monkeypatch.setattr(Executor, "_on_failure", retry_with_new_id)

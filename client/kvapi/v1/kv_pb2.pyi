@@ -199,7 +199,7 @@ class RequestId(_message.Message):
     def __init__(self, session: _Optional[bytes] = ..., sequence: _Optional[int] = ..., acknowledged: _Optional[int] = ..., started: _Optional[int] = ..., owner: _Optional[int] = ..., keys_digest: _Optional[int] = ...) -> None: ...
 
 class PutRequest(_message.Message):
-    __slots__ = ("key", "value", "consistency", "key_text", "value_text", "text", "if_revision", "acks", "session", "request", "lease", "ttl_ms", "sequential", "keep_ttl", "keep_value", "extend_only")
+    __slots__ = ("key", "value", "consistency", "key_text", "value_text", "text", "if_revision", "acks", "session", "request", "lease", "ttl_ms", "sequential", "keep_ttl", "keep_value", "extend_only", "new_lease")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
@@ -216,6 +216,7 @@ class PutRequest(_message.Message):
     KEEP_TTL_FIELD_NUMBER: _ClassVar[int]
     KEEP_VALUE_FIELD_NUMBER: _ClassVar[int]
     EXTEND_ONLY_FIELD_NUMBER: _ClassVar[int]
+    NEW_LEASE_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     value: bytes
     consistency: Consistency
@@ -232,23 +233,40 @@ class PutRequest(_message.Message):
     keep_ttl: bool
     keep_value: bool
     extend_only: bool
-    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key_text: _Optional[str] = ..., value_text: _Optional[str] = ..., text: bool = ..., if_revision: _Optional[int] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., lease: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., sequential: bool = ..., keep_ttl: bool = ..., keep_value: bool = ..., extend_only: bool = ...) -> None: ...
+    new_lease: NewLease
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key_text: _Optional[str] = ..., value_text: _Optional[str] = ..., text: bool = ..., if_revision: _Optional[int] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., lease: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., sequential: bool = ..., keep_ttl: bool = ..., keep_value: bool = ..., extend_only: bool = ..., new_lease: _Optional[_Union[NewLease, _Mapping]] = ...) -> None: ...
+
+class NewLease(_message.Message):
+    __slots__ = ("ttl_ms", "owner", "shard", "clock_drift_ppm_max")
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    CLOCK_DRIFT_PPM_MAX_FIELD_NUMBER: _ClassVar[int]
+    ttl_ms: int
+    owner: int
+    shard: int
+    clock_drift_ppm_max: int
+    def __init__(self, ttl_ms: _Optional[int] = ..., owner: _Optional[int] = ..., shard: _Optional[int] = ..., clock_drift_ppm_max: _Optional[int] = ...) -> None: ...
 
 class PutResponse(_message.Message):
-    __slots__ = ("revision", "operation_id", "acks", "key", "found", "served")
+    __slots__ = ("revision", "operation_id", "acks", "key", "found", "lease", "clock_drift_ppm_max", "served")
     REVISION_FIELD_NUMBER: _ClassVar[int]
     OPERATION_ID_FIELD_NUMBER: _ClassVar[int]
     ACKS_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     FOUND_FIELD_NUMBER: _ClassVar[int]
+    LEASE_FIELD_NUMBER: _ClassVar[int]
+    CLOCK_DRIFT_PPM_MAX_FIELD_NUMBER: _ClassVar[int]
     SERVED_FIELD_NUMBER: _ClassVar[int]
     revision: int
     operation_id: str
     acks: int
     key: bytes
     found: bool
+    lease: int
+    clock_drift_ppm_max: int
     served: Served
-    def __init__(self, revision: _Optional[int] = ..., operation_id: _Optional[str] = ..., acks: _Optional[int] = ..., key: _Optional[bytes] = ..., found: bool = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
+    def __init__(self, revision: _Optional[int] = ..., operation_id: _Optional[str] = ..., acks: _Optional[int] = ..., key: _Optional[bytes] = ..., found: bool = ..., lease: _Optional[int] = ..., clock_drift_ppm_max: _Optional[int] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class Turn(_message.Message):
     __slots__ = ("transaction", "waited_ms", "wait", "over", "within_ms")

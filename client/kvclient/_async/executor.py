@@ -55,9 +55,9 @@ class Executor:
         self._durations = durations
         self._rng = rng
         self.fails_fast = uri.fail_fast
-        self._request_ids = RequestIds(_backend.Mutex())
+        self.request_ids = RequestIds(_backend.Mutex())
         self.pool = ConnectionPool(uri, router.health)
-        self.topology = TopologyFetcher(router, self.pool, self._request_ids)
+        self.topology = TopologyFetcher(router, self.pool, self.request_ids)
         self.limiter = Limiter(uri.timeout)
         self.counters = Counters()
         self._unbatched_max = _backend.UNBATCHED_MAX if uri.max_inflight is None else 0
@@ -134,7 +134,7 @@ class Executor:
         try:
             for call in calls:
                 if call.executes_once:
-                    self._request_ids.begin(call)
+                    self.request_ids.begin(call)
             pending = calls
             attempt = 1
             while pending:
@@ -185,7 +185,7 @@ class Executor:
         finally:
             for call in calls:
                 if call.executes_once:
-                    self._request_ids.end(call)
+                    self.request_ids.end(call)
 
     def _route(self, call: Call, attempt: int, now: float) -> None:
         """Set the node and the deadline of the next attempt, and probe the failed nodes that are due."""
@@ -223,7 +223,7 @@ class Executor:
         self.counters.count(call, None)
 
     def _on_served(self, served: kv_pb2.Served, node: str, pool: ConnectionPool) -> None:
-        self._request_ids.on_clock(served.hlc)
+        self.request_ids.on_clock(served.hlc)
         if served.degraded:
             self._router.on_degraded(served.node, time.monotonic())
             if self._router.may_be_balancer(node):
@@ -264,7 +264,7 @@ class Executor:
 
     def _backoff(self, call: Call, error: KvError) -> float | None:
         """Return the seconds to wait before a retry, or None if `error` must not be retried."""
-        if isinstance(error, RequestIdExpired) and self._request_ids.renew(call, error.clock):
+        if isinstance(error, RequestIdExpired) and self.request_ids.renew(call, error.clock):
             return 0.0
         # A get conflicts only if transactions are queued for its key. Its own must then join that queue.
         retries_conflict = call.method is not GET and (call.in_doubt or not call.continues_txn)

@@ -26,7 +26,16 @@ from kvapi.v1 import kv_pb2
 from kvclient import _retry
 from kvclient._async.pool import ConnectionPool
 from kvclient._backend import async_ as _backend
-from kvclient._lease_requests import RENEW_KEYS_MAX, RENEW_LEASES_MAX, renew_call, revoke_call, ttl_ms
+from kvclient._lease_requests import (
+    RENEW_KEYS_MAX,
+    RENEW_LEASES_MAX,
+    PendingGrant,
+    granting_put,
+    is_result_gone,
+    renew_call,
+    revoke_call,
+    ttl_ms,
+)
 from kvclient._requests import Call, ttl_call
 from kvclient.errors import (
     ClientClosed,
@@ -70,6 +79,18 @@ class ShardLease:
     """Infinite while a renewal is in flight."""
     is_revoked: bool = False
     """True once the revocation has been started."""
+    pending: PendingGrant | None = None
+    """The request that may have granted the lease. If it is set, `id` is only the shard's number."""
+
+    async def revoke(self, timeout: float | None, pool: ConnectionPool) -> None:
+        """Revoke the lease, or make sure that its pending grant never takes effect. Raises `KvError`."""
+        lease = self.id
+        if self.pending is not None:
+            put = granting_put(await self.execute(self.pending.cancel_call(), timeout, pool))
+            if put is None:
+                return
+            lease = put.lease
+        await self.execute(revoke_call(self.anchor, lease), timeout, pool)
 
 
 class LeaseState:
@@ -167,14 +188,33 @@ class LeaseKeepAlive:
         self._is_closed = False
 
     def add(self, part: ShardLease, sent: float) -> None:
-        """Start to renew a shard lease whose grant was sent at the `boot_time` `sent`."""
+        """Start to renew a shard lease whose grant was sent at the `boot_time` `sent`.
+
+        A pending part is not renewed, but it is revoked like any other.
+        """
         if self._is_closed:
             raise ClientClosed("the client is closed", definite=True)
-        self._on_renewed(part, sent)
+        if part.pending is None:
+            self._on_renewed(part, sent)
+        else:
+            part.renew_at = math.inf
         part.lease.parts[shard_of_lease(part.id)] = part
         self._parts[part] = None
         if self._scheduler is None or not self._scheduler.is_running():
             self._scheduler = self._tasks.start(self._run)
+
+    def replace_pending(self, part: ShardLease, granted: ShardLease | None, sent: float) -> None:
+        """Replace a pending part by the outcome of its grant, which is None if there is no lease."""
+        assert part.pending is not None
+        part.pending.end()
+        if part.lease.end_reason:
+            # The revocation of the pending part misses a grant that has got a new request id since.
+            self._revoke_all([] if granted is None else [granted])
+            return
+        del self._parts[part]
+        del part.lease.parts[part.id]
+        if granted is not None:
+            self.add(granted, sent)
 
     def bind(self, lease: LeaseState, owner: object, description: str) -> None:
         """End the lease when `owner` is garbage-collected."""
@@ -272,7 +312,7 @@ class LeaseKeepAlive:
         while not self.binding.is_gone():
             error = None
             try:
-                await part.execute(revoke_call(part.anchor, part.id), None, self.pool)
+                await part.revoke(None, self.pool)
             except KvError as caught:
                 error = caught
             with self.mutex:
@@ -282,6 +322,8 @@ class LeaseKeepAlive:
                 if self._is_closed:
                     self._changed.notify_all()
                 if error is None or self._is_closed or self._is_permanent(error) or time.monotonic() >= until:
+                    if part.pending is not None:
+                        part.pending.end()
                     return
             await _backend.sleep(_backoff_after(error))
 
@@ -289,7 +331,7 @@ class LeaseKeepAlive:
         if isinstance(error, Unauthenticated):
             # A token or certificate in a directory may be replaced.
             return self._uri.credentials.directory is None
-        return isinstance(error, PermissionDenied | InvalidArgument | Unsupported)
+        return is_result_gone(error) or isinstance(error, PermissionDenied | InvalidArgument | Unsupported)
 
     def _note_outcome(self, part: ShardLease, error: KvError | None) -> None:
         if error is not None and _retry.may_retry(error, is_repeatable=True):

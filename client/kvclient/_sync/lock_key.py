@@ -3,9 +3,10 @@
 
 This is the recipe of Hunt et al. 2010, "ZooKeeper", section 2.4. The newest key sorts first, so a key's
 predecessors are the keys after it, the nearest first. No key is ever added there, so a predecessor that a
-read finds gone stays gone. Revoking the lease removes the key, and makes the cluster reject a request to
-create it that is still in flight. Each renewal of the lease checks that no other client has deleted or
-overwritten the key. An overwritten key may have lost its lease, so the callers behind it give it a TTL.
+read finds gone stays gone. One log entry grants the lease and creates the key. Revoking the lease
+removes the key, or cancels a request to create it that got no response (`PendingGrant`). Each renewal of the
+lease checks that no other client has deleted or overwritten the key. An overwritten key may have lost its
+lease, so the callers behind it give it a TTL.
 """
 
 from __future__ import annotations
@@ -14,23 +15,26 @@ import logging
 import os
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from kvapi.v1 import kv_pb2
 from kvclient import _retry
 from kvclient._backend import sync as _backend
 from kvclient._decoding import key_value_from
-from kvclient._lease_requests import revoke_call
+from kvclient._lease_requests import PendingGrant, granting_put, is_result_gone, ttl_ms
 from kvclient._lock_options import queue_name
-from kvclient._requests import deadline_after, delete_call, range_call
+from kvclient._requests import Call, deadline_after, delete_call, range_call, txn_call
 from kvclient._sync.context import ClientContext
-from kvclient._sync.keepalive import LeaseState
+from kvclient._sync.keepalive import LeaseState, ShardLease
 from kvclient._sync.keyspace import Keyspace
 from kvclient._sync.lease import Lease
-from kvclient._sync.session import Session
-from kvclient.errors import KvError, LeaseExpired, LockLost, LockTimeout, SessionInvalid
+from kvclient._txn_encoding import encode_compare, encode_operation
+from kvclient.errors import KvError, LeaseExpired, LockLost, LockTimeout, RequestIdExpired, SessionInvalid
 from kvclient.expressions import Expire, Get, Key, Put, Range
 from kvclient.types import Consistency, KeyValue, StrOrBytes
+from kvcommon.hashing import shard_of
+from kvcommon.portable import boot_time
 
 logger = logging.getLogger("kvclient")
 
@@ -163,26 +167,27 @@ class LockKey:
 
     def _join(self, value: StrOrBytes, count: int, guard_revision: int | None) -> int | None:
         """Write the key. Return None, or the guard key's revision if it is not `guard_revision`."""
-        lease = self.lease.id_for(self._prefix, timeout=self.call_timeout)
-        session = Session(self._context)
-        txn = session.txn().then(
-            Range(prefix=self._prefix, limit=count, keys_only=True),
-            Put(self._prefix, value, lease=lease, sequential=True),
-        )
+        then = [
+            encode_operation(Range(prefix=self._prefix, limit=count, keys_only=True)),
+            encode_operation(Put(self._prefix, value, sequential=True)),
+        ]
+        compares = []
+        otherwise = []
         if guard_revision is not None:
             guard = self._prefix[:-1]
-            txn.if_(Key(guard).revision == guard_revision)
-            txn.then(Put(guard, value, lease=lease)).else_(Get(guard))
-        result = txn.commit(timeout=self.call_timeout)
-        if not result.succeeded:
-            return result.results[0].revision if result.results[0] is not None else 0
-        page, written = result.results[:2]
-        own = kv_pb2.LeasedKey(lease=lease, key=written.key, revision=written.revision)
-        with self.state.keepalive.mutex:
-            self.state.lock_key = own
+            compares.append(encode_compare(Key(guard).revision == guard_revision))
+            then.append(encode_operation(Put(guard, value)))
+            otherwise.append(encode_operation(Get(guard)))
+        for operation in then[1:]:
+            operation.put.new_lease.ttl_ms = ttl_ms(self.state.ttl + self.state.delay)
+        response = self._execute_with_grant(txn_call(compares, then, otherwise))
+        if not response.succeeded:
+            return response.results[0].get.revision
+        page = response.results[0].range
+        written = response.results[1].put
         # The response's token may be from later log entries, which may have deleted what the range found.
-        read_token = token_at(session.token, written.revision)
-        predecessors = list(page.items)
+        read_token = token_at(response.served[-1].session, written.revision)
+        predecessors = list(map(key_value_from, page.items))
         if len(predecessors) < count and page.next_page_token:  # The page ended among deleted keys.
             predecessors, read_token = self._read_predecessors(count, read_token)
         self.key = written.key
@@ -190,6 +195,43 @@ class LockKey:
         self.predecessors = predecessors
         self.read_token = read_token
         return None
+
+    def _execute_with_grant(self, call: Call) -> kv_pb2.TxnResponse:
+        """Execute the transaction that creates the key, and start to renew its lease if it grants one.
+
+        If the outcome stays unknown, the lease keeps its pending part, which `discard` or a release revokes.
+        """
+        context = self._context
+        state = self.state
+        keepalive = state.keepalive
+        shards = context.executor.topology.count_shards(context.deadline(self.call_timeout))
+        part = ShardLease(state, shard_of(self._prefix, shards), self._prefix, 0.0, context.execute_unqueued)
+        # A retry returns the lease of an earlier attempt, so the TTL counts from before the first
+        # (invariant 28).
+        sent = boot_time()
+        with keepalive.mutex:
+            if not state.end_reason:
+                part.pending = PendingGrant(call, context.executor.request_ids)
+                keepalive.add(part, sent)
+        self.lease.check()
+        try:
+            response: kv_pb2.TxnResponse = context.execute(call, self.call_timeout)
+        except KvError as error:
+            if error.definite:
+                with keepalive.mutex:
+                    keepalive.replace_pending(part, None, sent)
+            if isinstance(error, RequestIdExpired):
+                self.lease.check()  # A release ends the request id.
+            raise
+        with keepalive.mutex:
+            granted = None
+            if (put := granting_put(response)) is not None:
+                drift = put.clock_drift_ppm_max / 1e6
+                granted = ShardLease(state, put.lease, self._prefix, drift, context.execute_unqueued)
+                state.lock_key = kv_pb2.LeasedKey(lease=put.lease, key=put.key, revision=put.revision)
+            keepalive.replace_pending(part, granted, sent)
+        self.lease.check()
+        return response
 
     def refresh(self, count: int, since: bytes) -> None:
         """Read `count` predecessors again, at least as of `since`. Raise `LockLost` if the key changed."""
@@ -257,20 +299,23 @@ class LockKey:
         return is_confirmed
 
     def discard(self) -> None:
-        """Make sure that the key is gone, so that a barrier cannot count both it and its successor.
+        """Remove the key before its successor joins the queue. Transient errors are raised.
 
-        Transient errors are raised.
+        If the cluster no longer has the result of a pending grant, its key is unknown and is left to expire.
         """
-        self.state.keepalive.release(self.state, wait_s=0)
-        calls = [revoke_call(part.anchor, part.id) for part in list(self.state.parts.values())]
-        if self.state.is_key_changed and self.state.lock_key is not None:  # The key may have lost its lease.
-            calls.append(delete_call(self.state.lock_key.key, Consistency.STRONG, None, None))
-        for call in calls:
-            try:
+        state = self.state
+        # The release comes last, because it ends the request id of a pending grant even if it fails.
+        for part in list(state.parts.values()):
+            with _ignoring_permanent_errors():
+                part.revoke(self.call_timeout, state.keepalive.pool)
+            if part.pending is not None:
+                with state.keepalive.mutex:
+                    state.keepalive.replace_pending(part, None, 0.0)
+        if state.is_key_changed and state.lock_key is not None:  # The key may have lost its lease.
+            call = delete_call(state.lock_key.key, Consistency.STRONG, None, None)
+            with _ignoring_permanent_errors():
                 self._context.execute(call, self.call_timeout)
-            except KvError as error:
-                if _is_transient(error):
-                    raise
+        state.keepalive.release(state, wait_s=0)
 
 
 class Withdrawal:
@@ -368,6 +413,15 @@ def wait_in_queue(
 
 def _is_transient(error: KvError) -> bool:
     return _retry.may_retry(error, is_repeatable=True, retries_conflict=True)
+
+
+@contextmanager
+def _ignoring_permanent_errors() -> Iterator[None]:
+    try:
+        yield
+    except KvError as error:
+        if _is_transient(error) and not is_result_gone(error):
+            raise
 
 
 def token_at(token: bytes, revision: int) -> bytes:

@@ -112,6 +112,8 @@ def _put(caller: Principal, request: PutRequest) -> None:
     # nor attaches another key to it.
     if request.lease:
         _require_lease_owner(caller, [request.lease])
+    if request.new_lease is not None and caller.kind == "user":
+        request.new_lease.owner = caller.number
 
 
 def _range(caller: Principal, request: Any) -> None:

@@ -18,6 +18,10 @@ from kvnode.types import EVENTUAL
 
 def check_put(request: PutRequest, shard_map: ShardMap) -> None:
     """Validate the TTL, lease and sequential flag of a put whose key is already validated."""
+    if request.new_lease is not None:
+        if request.lease or request.ttl_ms or request.keep_ttl or request.keep_value:
+            raise InvalidRequest("new_lease", "cannot be combined with lease, ttl_ms, keep_ttl or keep_value")
+        request.new_lease.ttl_ms = _lease_ttl_ms("new_lease.ttl_ms", request.new_lease.ttl_ms)
     if not (request.ttl_ms or request.lease or request.sequential):
         return
     check_ttl(request.ttl_ms)
@@ -47,13 +51,25 @@ def check_grant(request: kv_pb2.GrantRequest, shard_map: ShardMap) -> None:
         raise InvalidRequest(
             "key", "must not be empty; a lease belongs to one shard, so name a key that will use it"
         )
-    request.ttl_ms = request.ttl_ms or limits.LEASE_TTL_MS_DEFAULT
-    if not limits.LEASE_TTL_MS_MIN <= request.ttl_ms <= limits.LEASE_TTL_MS_MAX:
+    request.ttl_ms = _lease_ttl_ms("ttl_ms", request.ttl_ms)
+
+
+def _lease_ttl_ms(field: str, ttl_ms: int) -> int:
+    """Return the TTL to grant for the one that a request states."""
+    if ttl_ms and not limits.LEASE_TTL_MS_MIN <= ttl_ms <= limits.LEASE_TTL_MS_MAX:
         raise InvalidRequest(
-            "ttl_ms",
-            f"{request.ttl_ms} is out of range; a lease's TTL must be between 5 s and one day, "
+            field,
+            f"{ttl_ms} is out of range; a lease's TTL must be between 5 s and one day, "
             "so that it outlasts an election",
         )
+    return ttl_ms or limits.LEASE_TTL_MS_DEFAULT
+
+
+def misplaced_new_lease(field: str) -> InvalidRequest:
+    """Return the error for a `new_lease` anywhere but in the one place that allows it."""
+    return InvalidRequest(
+        field, "new_lease is allowed only in the then branch of a transaction within one shard; use KV.Grant"
+    )
 
 
 def check_leases(field: str, leases: Sequence[int], shard_map: ShardMap) -> None:

@@ -21,6 +21,8 @@ from kvnode.codec.messages import (
 )
 from kvnode.errors import InvalidRequest
 from kvnode.routing.shard_map import ShardMap
+from kvnode.shard.evaluate import new_leases
+from kvnode.transactions.split import ShardedTxn
 from kvnode.types import STRONG, Shard
 
 TxnOrPart = TxnRequest | TransactionPart
@@ -47,6 +49,8 @@ def check_txn(request: TxnRequest, shard_map: ShardMap) -> None:
     """Validate a transaction, and convert all its keys and values to bytes in place."""
     check_size(request)
     check_operations(request, shard_map)
+    if new_leases(request.then) and len(ShardedTxn(request, shard_map.shards).parts) > 1:
+        raise lease.misplaced_new_lease("then")
     kv.check_request_id(request.request)
     kv.check_session(request.session)
     if len(request.turn):
@@ -85,6 +89,15 @@ def check_operations(request: TxnOrPart, shard_map: ShardMap, shard: Shard | Non
             raise within(f"compare[{number}]", error) from None
     _check_branch("then", request.then, shard_map, shard)
     _check_branch("else", request.otherwise, shard_map, shard)
+    if new_leases(request.otherwise):
+        raise lease.misplaced_new_lease("else")
+    if wanted := new_leases(request.then):
+        if shard is not None:  # Only two-phase commit and lock-free reads send a part.
+            raise lease.misplaced_new_lease("then")
+        if any(other.ttl_ms != wanted[0].ttl_ms for other in wanted):
+            raise InvalidRequest(
+                "then", "the puts share one new lease, so give them the same new_lease.ttl_ms"
+            )
 
 
 def _check_branch(name: str, branch: list[BatchOperation], shard_map: ShardMap, shard: Shard | None) -> None:

@@ -26,7 +26,7 @@ async def wait_until_idle(kv: kvclient.AsyncClient) -> None:
         await asyncio.sleep(0)
     for connection in kv._context.executor.pool.connections.values():
         assert (connection._batcher.in_flight, connection._batcher.queued) == (0, 0)
-    session = kv._context.executor._request_ids._session
+    session = kv._context.executor.request_ids._session
     assert session is None or (session.acknowledged == session._last and not session._ended)
 
 

@@ -185,7 +185,7 @@ def test_sync_client_concurrent_transactions_lose_no_increment(running: Running)
         value = kv.get("counter")
         assert value is not None
         assert value.text == "4"
-        session = kv._context.executor._request_ids._session
+        session = kv._context.executor.request_ids._session
         assert session is not None
         assert session.acknowledged == session._last >= 4
 
