@@ -109,4 +109,26 @@ MUTANTS = (
         "",
         scenario="paused-holders",
     ),
+    _mutant(
+        "new-lease-counts-from-response",
+        "A holder counts the first TTL of its lock from the response, which may be that of a retry.",
+        "kvclient._async.lock_key",
+        "keepalive.replace_pending(part, granted, sent)",
+        "keepalive.replace_pending(part, granted, boot_time())",
+    ),
+    _mutant(
+        "pending-grant-forgotten",
+        "The request id of a join without a response is acknowledged, so the shard forgets its lease.",
+        "kvclient._lease_requests",
+        "call.executes_once = False  # The executor would end the id after the last attempt.\n"
+        "        request_ids.begin(call)",
+        "pass",
+    ),
+    _mutant(
+        "barrier-keeps-unknown-key",
+        "A party joins a barrier again although a key whose response was lost is still there.",
+        "kvclient._async.barrier",
+        "if self._has_tried_to_join:",
+        "if False:",
+    ),
 )

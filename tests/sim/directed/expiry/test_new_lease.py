@@ -85,8 +85,10 @@ async def test_invalid_new_lease_is_rejected(cluster: SimulatedCluster, kv: Asyn
         {"then": [put(), {"range": {"prefix": b"all shards"}}]},
         {"then": [put(), put(b"{a}2", 6_000)]},
         {"then": [put(lease_ttl_ms=4_999)]},
-        *({"then": [put(**{name: 1_000})]} for name in ("lease", "ttl_ms")),
-        *({"then": [put(**{name: True})]} for name in ("keep_ttl", "keep_value")),
+        {"then": [put(lease=1 << 10)]},
+        {"then": [put(ttl_ms=1_000)]},
+        {"then": [put(keep_ttl=True)]},
+        {"then": [put(keep_value=True)]},
     ]
     for request in requests:
         assert await outcome(stub.Txn(kv_pb2.TxnRequest(**request), timeout=5)) == "INVALID_ARGUMENT", request
