@@ -135,6 +135,8 @@ When a read does not fit, all unfinished reads fail with OVERLOADED, and the cli
 """
 BATCH_RANGES_MAX: Final = 16
 """The ranges of one batch that run at a time. This bounds the batch's share of one event loop iteration."""
+BATCH_SHARED_GETS_SIZE_BYTES: Final = 64 * 1024
+"""The size of results after which a shard's remaining gets are read and counted one by one."""
 BATCH_FORWARDED_GETS_MAX: Final = 128
 """The gets of one batch that other nodes serve at a time. Those nodes do not know when the response is full.
 """

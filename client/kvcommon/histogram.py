@@ -72,11 +72,12 @@ class Histogram:
         previous = counts[bucket]
         counts[bucket] = previous + count
 
-    def record(self, value_us: int) -> None:
-        """Record one duration.
+    def record(self, value_us: int, count: int = 1) -> None:
+        """Record a duration.
 
         Args:
             value_us: The duration in microseconds. A negative one, which clock skew can cause, counts as 0.
+            count: The number of times that the duration has occurred, at least 1.
         """
         if value_us < 64:
             bucket = value_us = max(value_us, 0)
@@ -85,9 +86,9 @@ class Histogram:
                 value_us = VALUE_US_MAX
             shift = value_us.bit_length() - 6
             bucket = (shift << 5) + (value_us >> shift)
-        self._increase(bucket, 1)
-        self.count += 1
-        self.sum_us += value_us
+        self._increase(bucket, count)
+        self.count += count
+        self.sum_us += value_us * count
         if value_us > self.max_us:
             self.max_us = value_us
         if value_us < self.min_us:

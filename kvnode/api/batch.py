@@ -1,7 +1,8 @@
 """The operation for `KV.Batch`, which runs independent operations concurrently.
 
 All writes start in the same loop iteration. Those for one shard therefore share a WAL write and an append,
-and those for one peer are forwarded in one message.
+and those for one peer are forwarded in one message. The local gets of one shard share one operation and one
+timeline (`SharedGets`).
 
 A small request can ask for far more data than fits into a response. Ranges and forwarded gets therefore run
 only in limited numbers at a time, and all reads stop when the response is full.
@@ -17,6 +18,7 @@ from librt.strings import BytesWriter
 
 from kvnode import limits
 from kvnode.api.methods import may_write
+from kvnode.api.validation import kv
 from kvnode.api.validation.txn import request_of
 from kvnode.codec import protobuf
 from kvnode.codec.messages import BatchRequest, BatchResponse, BatchResult, GetRequest
@@ -24,10 +26,12 @@ from kvnode.errors import InvalidRequest, KvnodeError, Overloaded
 from kvnode.grpc_status import to_operation_error
 from kvnode.observability.rpc import RpcInstrumentation
 from kvnode.observability.stages import BATCH_OPS, REPLY, Timeline
+from kvnode.routing import session
 from kvnode.routing.operation import Operation, Services, cancellation_error
+from kvnode.routing.reads import Get, SharedGets
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.response_memory import no_room
-from kvnode.types import BOUNDED, STRONG
+from kvnode.types import BOUNDED, EVENTUAL, STRONG, Shard
 
 _FIELDS = {
     "put": BatchResult.PUT_FIELD,
@@ -81,31 +85,79 @@ class Batch(Operation):
         timeline = self.context.timeline
         timeline.set_attribute("db.operation.batch.size", len(self._operations))
         timeline.enter(BATCH_OPS)
+        services = self.services
+        # In a sampled batch, each get has a span. In a cold store, a cached key must not wait for the others.
+        may_share = timeline.sampled_span is None and not services.prefetcher.is_cold
+        groups: dict[tuple[Shard, int], _Group] = {}
         for number, operation in enumerate(self._operations):
+            get = operation.get
             if operation.range is not None:
                 self._ranges.queue.append(number)
-            elif operation.get is not None and self._is_forwarded(operation.get):
-                self._forwarded_gets.queue.append(number)
+            elif get is None:
+                self.start_item(number, None)
             else:
-                self._start_item(number, None)
+                shard = services.shard_map.shard_of(get.key or get.key_text.encode())
+                if (
+                    get.turn is not None
+                    or get.consistency == BOUNDED
+                    or shard not in services.driver.replicas
+                ):
+                    self._forwarded_gets.queue.append(number)  # Another node is likely to serve it.
+                elif may_share and not operation.traceparent and self._is_shareable(get):
+                    self._add_to_group(groups, shard, number, get)
+                else:
+                    self.start_item(number, None)
+        for group in groups.values():
+            self._start_group(group)
         self._start_queued(None)
         self._count_down()
 
-    def _is_forwarded(self, get: GetRequest) -> bool:
-        """Return True if another node is likely to serve the get."""
-        if get.turn is not None or get.consistency == BOUNDED:
-            return True
-        key = get.key or get.key_text.encode()
-        return self.services.shard_map.shard_of(key) not in self.services.driver.replicas
+    def _is_shareable(self, get: GetRequest) -> bool:
+        """Validate a get, and return True if `SharedGets` can serve it. An invalid one fails later."""
+        if session.work_of(get.session):
+            return False
+        try:
+            kv.check_get(get)
+            self.services.proposer.check_generation(get.session)
+        except KvnodeError:
+            return False
+        return get.consistency in (STRONG, EVENTUAL)
+
+    def _add_to_group(
+        self, groups: dict[tuple[Shard, int], _Group], shard: Shard, number: int, get: GetRequest
+    ) -> None:
+        group = groups.get((shard, get.consistency))
+        if group is None:
+            timeline = self.instrumentation.start_batch_item(
+                "get", get.consistency, self.context.timeline, "", number
+            )
+            group = _Group(self, number, timeline, shard)
+            groups[shard, get.consistency] = group
+        group.numbers.append(number)
+        group.requests.append(get)
+
+    def _start_group(self, group: _Group) -> None:
+        if self.done():
+            return
+        group.timeline.count = len(group.numbers)
+        self._running[group.number] = group
+        if self._full is not None:
+            group.set_exception(self._full)
+            return
+        context = self.context.with_timeline(group.timeline)
+        shared = SharedGets(self.services, context, group.shard, group.requests)
+        group.operation = shared
+        shared.start(group)
 
     def _start_queued(self, _: object) -> None:
         """Fill the windows once. A read that ends at once makes room only for the next loop iteration."""
         self._is_scheduled = False
         for window in (self._ranges, self._forwarded_gets):
             for _count in range(min(len(window.queue), window.size - window.running)):
-                self._start_item(window.queue.popleft(), window)
+                self.start_item(window.queue.popleft(), window)
 
-    def _start_item(self, number: int, window: _Window | None) -> None:
+    def start_item(self, number: int, window: _Window | None, shared: SharedGets | None = None) -> None:
+        """Start one operation. `shared` is the operation that a get has been part of, if any."""
         if self.done():
             return
         operation = self._operations[number]
@@ -123,6 +175,8 @@ class Batch(Operation):
         timeline = self.instrumentation.start_batch_item(
             kind, request.consistency or STRONG, self.context.timeline, operation.traceparent, number
         )
+        if shared is not None:
+            timeline.continue_from(shared.context.timeline)
         item = _Item(self, number, kind, timeline, window)
         self._running[number] = item
         if window is not None:
@@ -135,6 +189,8 @@ class Batch(Operation):
         except KvnodeError as error:
             item.set_exception(error)
             return
+        if shared is not None and isinstance(started, Get):
+            shared.share_read_index(started)
         item.operation = started
         started.start(item)
 
@@ -208,32 +264,77 @@ class _Item:
         self.timeline = timeline
         self.window = window
         self.operation: Operation | None = None
-        self._batch = batch
-        self._number = number
+        self.batch = batch
+        self.number = number
 
     def done(self) -> bool:
         """Return True if the batch has ended."""
-        return self._batch.done()
+        return self.batch.done()
 
-    def set_result(self, response: bytes, /) -> None:
+    def set_result(self, response: Any, /) -> None:
         """Store a serialized response. A read fails instead if it does not fit into the batch's response."""
-        out = BytesWriter()
-        protobuf.write_blob(out, _FIELDS[self.kind], response)
-        result = out.getvalue()
+        result = _encode_result(_FIELDS[self.kind], response)
+        if self.kind not in _READS or self._fits(len(result)):
+            self.batch.instrumentation.finish(self.timeline, None)
+            self.batch.store(self.number, result)
+
+    def _fits(self, size_bytes: int) -> bool:
+        """Count what has been read. Return False if it does not fit, in which case the item has ended."""
         try:
-            fits = self.kind not in _READS or self._batch.count_read(len(result))
+            return self.batch.count_read(size_bytes)
         except Overloaded as error:
             self.set_exception(error)
-            return
-        if not fits:
-            return
-        self._batch.instrumentation.finish(self.timeline, None)
-        self._batch.store(self._number, result)
+            return False
 
     def set_exception(self, error: KvnodeError, /) -> None:
         """Store an error."""
-        self._batch.instrumentation.finish(self.timeline, error)
-        self._batch.store(self._number, encode_error(error))
+        self.batch.instrumentation.finish(self.timeline, error)
+        self.batch.store(self.number, encode_error(error))
+
+
+class _Group(_Item):
+    """The `Waiter` for the `SharedGets` of one shard. It runs under the position of its first get."""
+
+    def __init__(self, batch: Batch, number: int, timeline: Timeline, shard: Shard) -> None:
+        super().__init__(batch, number, "get", timeline, None)
+        self.shard = shard
+        self.numbers: list[int] = []
+        self.requests: list[GetRequest] = []
+
+    def set_result(self, responses: Any, /) -> None:
+        """Store the responses to the first gets, and start the others separately."""
+        results: list[bytes] = []
+        size_bytes = 0
+        for response in responses:
+            result = _encode_result(BatchResult.GET_FIELD, response)
+            results.append(result)
+            size_bytes += len(result)
+        if results:
+            if not self._fits(size_bytes):
+                return
+            self.timeline.count = len(results)
+            self.batch.instrumentation.finish(self.timeline, None)
+        shared = self.operation
+        assert isinstance(shared, SharedGets)
+        # The first get takes the group's place among the running items, whether it is stored or started.
+        for at, number in enumerate(self.numbers):
+            if at < len(results):
+                self.batch.store(number, results[at])
+            else:
+                self.batch.start_item(number, None, shared)
+
+    def set_exception(self, error: KvnodeError, /) -> None:
+        """Store the error for each get."""
+        self.batch.instrumentation.finish(self.timeline, error)
+        result = encode_error(error)
+        for number in self.numbers:
+            self.batch.store(number, result)
+
+
+def _encode_result(field: int, response: bytes) -> bytes:
+    out = BytesWriter()
+    protobuf.write_blob(out, field, response)
+    return out.getvalue()
 
 
 def encode_error(error: KvnodeError) -> bytes:

@@ -76,13 +76,13 @@ class Series:
     def record(self, timeline: Timeline, outcome: str, slow_s_max: float) -> float:
         """Record a completed request, and return its duration in seconds."""
         seconds = timeline.ended - timeline.began
-        self.whole.record(int(seconds * 1e6))
+        self.whole.record(int(seconds * 1e6), timeline.count)
         self._record_stages(timeline)
         if not timeline.hops:
             # Only the node that first received a request counts its outcome, so that it is not counted twice.
-            self.outcomes[outcome] = self.outcomes.get(outcome, 0) + 1
-        self._window_count += 1
-        if self._window_count == WINDOW:
+            self.outcomes[outcome] = self.outcomes.get(outcome, 0) + timeline.count
+        self._window_count += timeline.count
+        if self._window_count >= WINDOW:
             self._window_count = 0
             recent = self.whole.since(self._window)
             self.slow_s = min(slow_s_max, recent.percentile(99) / 1e6)
@@ -99,7 +99,7 @@ class Series:
         for stage in timeline.stages:
             latency = self.stages[stage.name]
             if latency.is_open:
-                latency.histogram.record(int(latency.open_s * 1e6))
+                latency.histogram.record(int(latency.open_s * 1e6), timeline.count)
                 latency.is_open = False
                 latency.open_s = 0.0
 
@@ -154,7 +154,7 @@ class Recorder:
     def end(self, timeline: Timeline, outcome: str = "OK", status: str = "OK") -> None:
         """Record a completed request with its outcome ("OK" or the error's reason) and gRPC status."""
         timeline.finish()
-        self.ended += 1
+        self.ended += timeline.count
         series = self._series_of(timeline.operation, timeline.consistency)
         seconds = series.record(timeline, outcome, self._slow_s)
         if timeline.operation == LONG_POLL:

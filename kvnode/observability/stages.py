@@ -117,6 +117,7 @@ class Timeline:
         "attributes",
         "began",
         "consistency",
+        "count",
         "ended",
         "hops",
         "is_traced",
@@ -155,6 +156,8 @@ class Timeline:
         self._span: SpanContext | None = None
         self.stages: list[Stage] = []
         """The completed stages in order."""
+        self.count = 1
+        """The number of operations that go through these stages together. The metrics count each of them."""
         self.hops = 0
         """The number of times that the request was forwarded before it reached this node."""
         self.shard: int | None = None
@@ -225,6 +228,13 @@ class Timeline:
         self._add(_wait_before(write), min(max(write.submitted, self.ended), now))
         self._add(WAL_WRITE, max(min(write.done or now, now), self.ended), write)
         self._current = REPLY
+
+    def continue_from(self, shared: Timeline) -> None:
+        """Begin with the completed stages of a timeline that the operation has shared with others so far."""
+        self.began = shared.began
+        self.ended = shared.ended
+        self.stages = shared.stages.copy()
+        self.shard = shared.shard
 
     def finish(self) -> None:
         """End the last stage."""

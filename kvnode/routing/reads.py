@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Final
 
+from kvnode import limits
 from kvnode.codec.messages import GetRequest, GetResponse, ReadIndexRequest, ReadIndexResponse, Turn
 from kvnode.errors import KvnodeError, NotLeader, StaleShardMap
 from kvnode.protocol.raft import leader
@@ -14,7 +15,7 @@ from kvnode.routing.responses import add_text
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import DATA, RowSet
-from kvnode.types import SESSION, STRONG, NodeName
+from kvnode.types import SESSION, STRONG, NodeName, Shard
 
 SESSION_WAIT_SHARE: Final = 0.5
 """The fraction of the remaining time that a replica waits to catch up with a session before it forwards."""
@@ -62,11 +63,14 @@ class ShardRead(Operation):
         elif isinstance(plan, WaitForLeader):
             self.wait_for_leader(plan)
         elif isinstance(plan, WaitForWriter):
-            self.wait(
-                partial(services.locks.until_readable, plan.replica, plan.keys, plan.index, self.context)
-            )
+            self.wait_for_writer(plan)
         else:
             self._wait_for_session(plan.replica)
+
+    def wait_for_writer(self, plan: WaitForWriter) -> None:
+        """Wait for the transactions that write a target, and then plan again."""
+        locks = self.services.locks
+        self.wait(partial(locks.until_readable, plan.replica, plan.keys, plan.index, self.context))
 
     def _wait_for_session(self, replica: Replica) -> None:
         self.read.has_waited_for_session = True
@@ -144,10 +148,7 @@ class Get(ShardRead):
         request = self._request
         if request.turn is not None:
             self.services.contention.prolong(request.key, request.turn.transaction)
-        response = self.services.responses.get(replica, request.session, request.key, request.consistency)
-        if request.text:
-            add_text(response, request.key)
-        self.finish(response.encode())
+        self.finish(_response_to(self.services, replica, request))
 
     def forward_to(self, node: NodeName) -> None:
         """Forward the get."""
@@ -160,6 +161,63 @@ class Get(ShardRead):
         turn = self._request.turn
         if error is not None and turn is not None and self._has_passed_queue:
             self.services.contention.release(turn.transaction)
+
+
+class SharedGets(ShardRead):
+    """Strong or eventual gets of one shard, which share their plan and read index. None has a `Turn`.
+
+    The result is a list with the serialized responses to the first requests, and may be empty. The gets are
+    independent, so this operation stops at anything that concerns only some of them, such as a lock or a
+    corrupt row. The caller then starts a `Get` for each remaining request, and calls `share_read_index`.
+
+    Invariant 3 holds because all requests have arrived before the operation starts.
+    """
+
+    def __init__(
+        self, services: Services, context: RequestContext, shard: Shard, requests: list[GetRequest]
+    ) -> None:
+        read = Read(shard, [request.key for request in requests], requests[0].consistency)
+        super().__init__(services, context, read)
+        self._requests = requests
+
+    def first_rows(self) -> RowSet:
+        """Return the keys' rows."""
+        return [DATA + request.key for request in self._requests]
+
+    def serve(self, replica: Replica) -> None:
+        """Read the first key, and further ones while the work queue and the size limit allow it."""
+        responses: list[bytes] = []
+        size_bytes = 0
+        for request in self._requests:
+            try:
+                response = _response_to(self.services, replica, request)
+            except KvnodeError:
+                break
+            responses.append(response)
+            size_bytes += len(response)
+            if size_bytes >= limits.BATCH_SHARED_GETS_SIZE_BYTES or not self.services.work_queue.has_room:
+                break
+        self.finish(responses)
+
+    def forward_to(self, node: NodeName) -> None:
+        """Leave all requests to the caller."""
+        self.finish([])
+
+    def wait_for_writer(self, plan: WaitForWriter) -> None:
+        """Leave all requests to the caller, so that only the gets of locked keys wait."""
+        self.finish([])
+
+    def share_read_index(self, get: Get) -> None:
+        """Let the `Get` for one of the requests use the read index, if this operation has got one."""
+        if self.read.replica is not None:
+            get.read.allow(self.read.replica, self.read.index)
+
+
+def _response_to(services: Services, replica: Replica, request: GetRequest) -> bytes:
+    response = services.responses.get(replica, request.session, request.key, request.consistency)
+    if request.text:
+        add_text(response, request.key)
+    return response.encode()
 
 
 class ConfirmReadIndex(Operation):

@@ -160,6 +160,7 @@ EXEMPT: dict[str, tuple[str, ...]] = {
         "RANGE_RESPONSE_SIZE_BYTES_MAX",
         "BATCH_RESPONSE_SIZE_BYTES_MAX",
         "BATCH_RANGES_MAX",
+        "BATCH_SHARED_GETS_SIZE_BYTES",
         "BATCH_FORWARDED_GETS_MAX",
         "REQUEST_WAIT_S_MAX",
         "PARKED_SIZE_BYTES_FREE",
