@@ -14,7 +14,8 @@ from typing import Any
 from kvapi.v1 import kv_pb2
 from kvclient._request_ids import RequestIds
 from kvclient._requests import PUT, TXN, Call, Method, invalid, is_whole, quoted, seconds
-from kvclient.errors import KvError, RequestIdExpired
+from kvclient._routing import reason_of
+from kvclient.errors import KvError, Unavailable
 from kvclient.types import Consistency, Duration, StrOrBytes
 
 KEY_TTL_S = (0.1, 100 * 365 * 86_400)
@@ -94,14 +95,14 @@ def grant_call(key: bytes, ttl: float) -> Call:
 class PendingGrant:
     """A transaction with a `new_lease`, from before it is sent until the client knows its outcome.
 
-    Without the response, the client has no lease id to revoke. It has the request id, which is therefore
-    kept until `end`, so that the servers keep the result too.
+    Without the response, the client has no lease id to revoke, so it cancels the request by its id. The id is
+    assigned at once, because the cancellation may precede the first attempt. `end` must follow.
     """
 
     def __init__(self, call: Call, request_ids: RequestIds) -> None:
         self._call = call
         self._request_ids = request_ids
-        call.executes_once = False  # The executor would end the id after the last attempt.
+        call.executes_once = False  # The executor would assign another id.
         request_ids.begin(call)
 
     def cancel_call(self) -> Call:
@@ -109,13 +110,14 @@ class PendingGrant:
 
         Only one of the two executes (invariant 12). The response therefore either names the lease, or proves
         that there will never be one. A stored result is returned only to a request that names the same keys,
-        so the operations move to a branch that is never taken.
+        so the operations move to a branch that is never taken. The puts become deletes, because a full shard
+        rejects a put in either branch (invariant 31).
         """
-        request = self._request_ids.copy_request(self._call)
+        request = self._request_ids.freeze(self._call)
         operations = [*request.then, *request.otherwise]
         for operation in operations:
             if operation.HasField("put"):
-                operation.put.ClearField("new_lease")
+                operation.delete.key = operation.put.key  # This clears `put`.
         compares = [
             kv_pb2.Compare(
                 key=compare.key, operator=kv_pb2.COMPARE_OPERATOR_NOT_EQUAL, revision=_UNREACHABLE_REVISION
@@ -127,14 +129,26 @@ class PendingGrant:
         call.executes_once = False
         return call
 
+    def lease_from(self, error: KvError) -> int:
+        """Return the lease that an error of `cancel_call` names, or 0 if it proves that there is none.
+
+        A shard that no longer has the result still knows the lease for as long as that exists.
+
+        Raises:
+            KvError: The error does not show the outcome.
+        """
+        if "executed" in error.metadata:
+            return int(error.metadata.get("lease", 0))
+        if reason_of(error) != "SESSION_EXPIRED":
+            raise error
+        if int(error.metadata.get("clock", 0)) < self._call.request.request.started:
+            # The shard rejects an id from the future only until its clock has caught up.
+            raise Unavailable(error.message) from error
+        return 0
+
     def end(self) -> None:
-        """Let the servers forget the result."""
+        """Mark the request as finished after its last attempt. It can still be cancelled."""
         self._request_ids.end(self._call)
-
-
-def is_result_gone(error: KvError) -> bool:
-    """Return True if `error` says that the shard no longer has the result of a request id."""
-    return isinstance(error, RequestIdExpired) or "executed" in error.metadata
 
 
 def granting_put(response: kv_pb2.TxnResponse) -> kv_pb2.PutResponse | None:

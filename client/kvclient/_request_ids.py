@@ -115,9 +115,10 @@ class RequestIds:
                 call.request_id = None
                 session.end(sequence)
 
-    def copy_request(self, call: Call) -> Any:
-        """Return a copy of an operation's request, whose id `renew` may be changing on another thread."""
+    def freeze(self, call: Call) -> Any:
+        """Keep `renew` from changing an operation's id from now on, and return a copy of its request."""
         with self._mutex:
+            call.renewals = RENEWALS_MAX
             return copy.deepcopy(call.request)
 
     def renew(self, call: Call, clock: int) -> bool:
@@ -127,10 +128,10 @@ class RequestIds:
         may still take effect, or if the operation was renewed too often. Operations that are rejected under
         the same client id all move to the same new one.
         """
-        if call.request_id is None or call.in_doubt or call.renewals == RENEWALS_MAX:
-            return False
-        old, _ = call.request_id  # The old id is abandoned, so its numbers need not be finished.
         with self._mutex:
+            if call.request_id is None or call.in_doubt or call.renewals == RENEWALS_MAX:
+                return False
+            old, _ = call.request_id  # The old id is abandoned, so its numbers need not be finished.
             if clock:
                 self._reported = (clock, time.monotonic())
                 self._floor = clock if clock > call.request.request.started > 0 else 0
@@ -138,7 +139,7 @@ class RequestIds:
             if session is None or session is old:
                 session = self._session = WriteSession()
             self._assign(call, session)
-        call.renewals += 1
+            call.renewals += 1
         return True
 
     def _assign(self, call: Call, session: WriteSession) -> None:

@@ -2033,15 +2033,11 @@ class RequestId(protobuf.Message):
 class NewLease(protobuf.Message):
     """The message `kvapi.v1.NewLease`."""
 
-    __slots__ = ("clock_drift_ppm_max", "owner", "shard", "ttl_ms")
+    __slots__ = ("owner", "ttl_ms")
 
-    def __init__(
-        self, *, ttl_ms: int = 0, owner: int = 0, shard: int = 0, clock_drift_ppm_max: int = 0
-    ) -> None:
+    def __init__(self, *, ttl_ms: int = 0, owner: int = 0) -> None:
         self.ttl_ms = ttl_ms
         self.owner = owner
-        self.shard = shard
-        self.clock_drift_ppm_max = clock_drift_ppm_max
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -2049,10 +2045,6 @@ class NewLease(protobuf.Message):
             protobuf.write_uint64(out, 1, self.ttl_ms)
         if self.owner:
             protobuf.write_uint32(out, 2, self.owner)
-        if self.shard:
-            protobuf.write_uint32(out, 3, self.shard)
-        if self.clock_drift_ppm_max:
-            protobuf.write_uint32(out, 4, self.clock_drift_ppm_max)
         return out.getvalue()
 
     @staticmethod
@@ -2074,10 +2066,6 @@ class NewLease(protobuf.Message):
                 decoded.ttl_ms = reader.uint64()
             elif tag == 16:
                 decoded.owner = reader.uint32()
-            elif tag == 24:
-                decoded.shard = reader.uint32()
-            elif tag == 32:
-                decoded.clock_drift_ppm_max = reader.uint32()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -5356,16 +5344,24 @@ class TransactionPart(protobuf.Message):
 class TransactCommand(protobuf.Message):
     """The message `kvapi.v1.TransactCommand`."""
 
-    __slots__ = ("part",)
+    __slots__ = ("clock_drift_ppm_max", "part", "shard")
     PART_FIELD: Final = 1
 
-    def __init__(self, *, part: TransactionPart | None = None) -> None:
+    def __init__(
+        self, *, part: TransactionPart | None = None, shard: int = 0, clock_drift_ppm_max: int = 0
+    ) -> None:
         self.part = part
+        self.shard = shard
+        self.clock_drift_ppm_max = clock_drift_ppm_max
 
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.part is not None:
             protobuf.write_blob(out, 1, self.part.encode())
+        if self.shard:
+            protobuf.write_uint32(out, 2, self.shard)
+        if self.clock_drift_ppm_max:
+            protobuf.write_uint32(out, 3, self.clock_drift_ppm_max)
         return out.getvalue()
 
     @staticmethod
@@ -5385,6 +5381,10 @@ class TransactCommand(protobuf.Message):
             tag = reader.tag()
             if tag == 10 and decoded.part is None:
                 decoded.part = TransactionPart.read(reader, reader.enter())
+            elif tag == 16:
+                decoded.shard = reader.uint32()
+            elif tag == 24:
+                decoded.clock_drift_ppm_max = reader.uint32()
             else:
                 raise UnusualEncoding
         reader.leave(end)

@@ -329,8 +329,10 @@ class Operation(Expiring):
         if replica is None:
             return False
         known = replica.machine.clients.look_up(request)
-        if known is not None and not isinstance(known, KvnodeError):
-            self.resume(partial(self.on_result, replica), answer_to_retry(known))
+        lease = replica.machine.expiry.grants.lease_of(request)
+        answer = answer_to_retry(None if isinstance(known, KvnodeError) else known, lease)
+        if answer is not None:
+            self.resume(partial(self.on_result, replica), answer)
             return True  # The response may still wait in the work queue.
         if replica.is_leader and (txn := replica.machine.transactions.prepared_for(request)) is not None:
             # A follower may still have the vote of an attempt that the leader has reported as aborted.

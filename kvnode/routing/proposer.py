@@ -243,15 +243,15 @@ class Proposer:
 
 
 def _admit_lease(replica: Replica, command: Command) -> None:
-    """Raise `Overloaded` if the shard has no room for the command's lease, and complete a `NewLease`."""
-    part = None if command.transact is None else command.transact.part
-    wanted = [] if part is None else new_leases(part.then)
-    if wanted or command.grant is not None:
-        count = len(replica.machine.expiry.leases.active) + 1
-        limits.admit(count, limits.LEASES_PER_SHARD_MAX, "leases are active", shard=replica.shard)
-    for lease in wanted:
-        lease.shard = replica.shard
-        lease.clock_drift_ppm_max = math.ceil(replica.raft.settings.clock_drift_max * 1e6)
+    """Raise `Overloaded` if the shard has no room for the command's lease, and complete the command."""
+    if command.grant is None:
+        transact = command.transact
+        if transact is None or transact.part is None or not new_leases(transact.part.then):
+            return
+        transact.shard = replica.shard
+        transact.clock_drift_ppm_max = math.ceil(replica.raft.settings.clock_drift_max * 1e6)
+    count = len(replica.machine.expiry.leases.active) + 1
+    limits.admit(count, limits.LEASES_PER_SHARD_MAX, "leases are active", shard=replica.shard)
 
 
 def _native_writes(command: Command) -> list[bytes]:

@@ -80,15 +80,24 @@ Result = WriteResult | CompareFailure | TxnResult
 """A result that is remembered for retries."""
 LOST: Final = TxnResult(b"")
 """The result of a write that was executed, but whose response is not stored."""
+_NOT_STORED_MESSAGE: Final = (
+    "the request was executed, but its response is not stored; read the keys to see its effect"
+)
 
 
-def answer_to_retry(known: Result | KvnodeError) -> WriteResult | TxnResult | KvnodeError:
-    """Return the outcome of a request for which `ClientSessions.look_up` has returned `known`."""
-    if isinstance(known, TxnResult) and not len(known.response):
-        return OutcomeUnknown(
-            "the request was executed, but its response is not stored; read the keys to see its effect",
-            executed="true",
-        )
+def answer_to_retry(
+    known: Result | KvnodeError | None, lease: int
+) -> WriteResult | TxnResult | KvnodeError | None:
+    """Return the outcome of a request for which `ClientSessions.look_up` has returned `known`.
+
+    `lease` is the result of `LeaseGrants.lease_of`. Return None if the request is new.
+    """
+    if isinstance(known, TxnResult) and len(known.response):
+        return known
+    if lease:
+        return OutcomeUnknown(_NOT_STORED_MESSAGE, executed="true", lease=lease)
+    if isinstance(known, TxnResult):
+        return OutcomeUnknown(_NOT_STORED_MESSAGE, executed="true")
     return known.error() if isinstance(known, CompareFailure) else known
 
 

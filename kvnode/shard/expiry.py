@@ -26,7 +26,7 @@ from kvnode.shard.budget import (
     read_cost,
     write_cost,
 )
-from kvnode.shard.leases import LeaseNames, Leases
+from kvnode.shard.leases import LeaseGrants, LeaseNames, Leases
 from kvnode.shard.placement import Table
 from kvnode.shard.version import Version
 
@@ -143,6 +143,7 @@ class Expiry:
             self.lease_time_ms, self.keys, self.expired_total = LEASE_TIME_FIELDS.unpack(row)
         self.leases = Leases([row for _, row in table.scan(LEASES, b"r")])
         self.names = LeaseNames(table, self.leases)
+        self.grants = LeaseGrants(table)
         self._none_before = 0
         """No key expires before this lease time. Scans start here to skip deleted rows."""
 
@@ -311,3 +312,4 @@ class Expiry:
             is_empty = due.add(key, cause) and is_empty
         if is_empty:
             self.leases.forget(lease)
+            self.grants.discard(lease)

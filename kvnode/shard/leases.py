@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from kvcommon.lease_ids import OWNER_SHIFT, SHARD_BITS
+from kvnode.codec.messages import RequestId
 from kvnode.protocol.lease_clock import expiry
 from kvnode.shard.placement import Table
 from kvnode.types import Hlc, Index, Shard
@@ -22,6 +23,9 @@ LEASE_FIELDS: Final = struct.Struct(">QIQ")
 NAMED_LEASE_FIELDS: Final = struct.Struct(">QQ")
 """The id and the TTL of a named lease, whose TTL may be too long for `LEASE_FIELDS`."""
 LEASE_NAME: Final = b"z"
+GRANT_FIELDS: Final = struct.Struct(">16sQIQ")
+"""The session, sequence number, owner and keys digest of a `RequestId`."""
+GRANT: Final = b"y"
 _TTL_MS_STORED_MAX: Final = (1 << 32) - 1
 _ROW_BITS: Final = SHARD_BITS + 8
 """The grants of 256 entries share a row."""
@@ -154,6 +158,44 @@ class Leases:
         if state is None:
             return LEASE_FIELDS.pack(lease, 0, self.ending[lease])
         return LEASE_FIELDS.pack(lease, min(state.ttl_ms, _TTL_MS_STORED_MAX), state.expires)
+
+
+class LeaseGrants:
+    """The ids of the requests whose `new_lease` still exists.
+
+    A client that has lost the response must be able to revoke its lease (invariant 28). The stored result
+    does not suffice for that, because it may be evicted long before the lease expires.
+    """
+
+    def __init__(self, table: Table) -> None:
+        self._table = table
+        self._by_lease: dict[int, bytes] = {}
+        self._by_request: dict[bytes, int] = {}
+        for key, row in table.scan(GRANT, bytes([GRANT[0] + 1])):
+            lease = int.from_bytes(key[1:], "big")
+            self._by_lease[lease] = row
+            self._by_request[row] = lease
+
+    def lease_of(self, request: RequestId) -> int:
+        """Return the lease that a request has granted, or 0 if there is none or it has been removed."""
+        return self._by_request.get(_grant_row(request), 0)
+
+    def add(self, lease: int, request: RequestId) -> None:
+        """Record the lease of a request that has none."""
+        row = _grant_row(request)
+        self._by_lease[lease] = row
+        self._by_request[row] = lease
+        self._table.put(GRANT + lease.to_bytes(8, "big"), row)
+
+    def discard(self, lease: int) -> None:
+        """Forget the request that has granted a lease, if there is one."""
+        if lease in self._by_lease:
+            del self._by_request[self._by_lease.pop(lease)]
+            self._table.delete(GRANT + lease.to_bytes(8, "big"))
+
+
+def _grant_row(request: RequestId) -> bytes:
+    return GRANT_FIELDS.pack(request.session, request.sequence, request.owner, request.keys_digest)
 
 
 class LeaseNames:

@@ -13,6 +13,7 @@
 | x + lease time (8 bytes) + key | a key that expires at that time (`expiry.py`) |
 | k + lease (8 bytes) + key | a key that is attached to that lease |
 | q + number (8 bytes) | a group of leases (`leases.py`) |
+| y + lease (8 bytes) | the id of the request whose `new_lease` it is (`leases.py`) |
 | z + name | the id and TTL of a lease that has a name (`leases.py`) |
 | j + name | the state of a keyspace (`keyspace/history.py`) |
 | u + name + } + revision (8 bytes) + ordinal (8 bytes) | a change in the history of a keyspace |

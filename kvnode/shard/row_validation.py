@@ -20,7 +20,7 @@ from kvnode.protocol.eventual.watermarks import decode_watermarks
 from kvnode.shard.client_sessions import session_name
 from kvnode.shard.expiry import LEASE_TIME_FIELDS
 from kvnode.shard.keyspace.history import Change
-from kvnode.shard.leases import LEASE_FIELDS, NAMED_LEASE_FIELDS
+from kvnode.shard.leases import GRANT_FIELDS, LEASE_FIELDS, NAMED_LEASE_FIELDS
 from kvnode.shard.row_layout import Position
 from kvnode.shard.superseded import decode_superseded
 from kvnode.shard.version import decode_version
@@ -121,6 +121,8 @@ def _is_row(key: bytes, row: bytes, counts: _Counts) -> bool:
         return len(rest) > _NUMBER.size and not row
     if prefix == b"q":
         return len(rest) == _NUMBER.size and len(row) > 0 and len(row) % LEASE_FIELDS.size == 0
+    if prefix == b"y":
+        return len(rest) == _NUMBER.size and len(row) == GRANT_FIELDS.size
     if prefix == b"z":
         return len(rest) > _NUMBER.size and len(row) == NAMED_LEASE_FIELDS.size
     if prefix == b"u":

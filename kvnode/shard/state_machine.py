@@ -35,6 +35,7 @@ from kvnode.codec.messages import (
     ResolveCommand,
     RevokeCommand,
     SessionPosition,
+    TransactCommand,
     TransactionId,
     TransactionPart,
     TxnResponse,
@@ -516,8 +517,9 @@ class StateMachine:
         if request is None:
             return self._execute(index, command)
         known = self.clients.find(request, command.hlc)
-        if known is not None:
-            return answer_to_retry(known)
+        lease = 0 if command.transact is None else self.expiry.grants.lease_of(request)
+        if known is not None or lease:
+            return answer_to_retry(known, lease)
         result = self._execute(index, command)
         # Other errors are not recorded, so the client can retry a rejected request with the same id.
         if isinstance(result, CompareFailed):
@@ -545,7 +547,7 @@ class StateMachine:
         if command.sequence is not None:
             return self._sequence_all(index, now, [write_of(write) for write in command.sequence.writes])
         if command.transact is not None:
-            return self._on_transact(index, now, command.transact.part or TransactionPart())
+            return self._on_transact(index, now, command.transact, command.request)
         if command.prepare is not None:
             return self._on_prepare(index, now, command.prepare)
         if command.decide is not None:
@@ -727,8 +729,11 @@ class StateMachine:
 
     # ---- transactions --------------------------------------------------------------------------------------
 
-    def _on_transact(self, index: Index, now: Hlc, part: TransactionPart) -> TxnResult | Locked | KvnodeError:
+    def _on_transact(
+        self, index: Index, now: Hlc, command: TransactCommand, request: RequestId | None
+    ) -> TxnResult | Locked | KvnodeError:
         """Execute a single-shard transaction."""
+        part = command.part or TransactionPart()
         try:
             self.sequences.allocate_all(part, index)
         except InvalidRequest as refusal:
@@ -743,27 +748,35 @@ class StateMachine:
             results = reads.results(branch, index, "then" if succeeded else "otherwise")
         except (InvalidRequest, NotANumber, LeaseEnded) as error:
             return error
-        self._grant_new_lease(index, branch, results)
+        lease = self._grant_new_lease(index, command, branch, results)
+        if lease and request is not None:
+            self.expiry.grants.add(lease, request)
         self._apply_branch(branch, reads.versions, index, index, now)
         read_at = [SessionPosition(revision=index)]  # The router adds the shard's number.
         response = TxnResponse(succeeded=succeeded, results=results, read_at=read_at)
         return TxnResult(response.encode())
 
-    def _grant_new_lease(self, index: Index, branch: Operations, results: list[BatchResult]) -> None:
-        """Grant the lease that the branch's puts ask for, if any, and add it to them and to their results."""
+    def _grant_new_lease(
+        self, index: Index, command: TransactCommand, branch: Operations, results: list[BatchResult]
+    ) -> int:
+        """Grant the lease that the branch's puts ask for, and add it to them and to their results.
+
+        Return the lease, or 0 if no put asks for one.
+        """
         lease = 0
         for number, operation in enumerate(branch):
             put = operation.put
             if put is None or (wanted := put.new_lease) is None:
                 continue
             if not lease:
-                grant = GrantCommand(ttl_ms=wanted.ttl_ms, shard=wanted.shard, owner=wanted.owner)
+                grant = GrantCommand(ttl_ms=wanted.ttl_ms, shard=command.shard, owner=wanted.owner)
                 lease = self._on_grant(index, grant).lease
             put.lease = lease
             written = results[number].put
             assert written is not None
             written.lease = lease
-            written.clock_drift_ppm_max = wanted.clock_drift_ppm_max
+            written.clock_drift_ppm_max = command.clock_drift_ppm_max
+        return lease
 
     def _apply_branch(
         self, branch: Operations, known: Versions, revision: Index, place: Index, hlc: Hlc

@@ -237,16 +237,12 @@ class PutRequest(_message.Message):
     def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key_text: _Optional[str] = ..., value_text: _Optional[str] = ..., text: bool = ..., if_revision: _Optional[int] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., lease: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., sequential: bool = ..., keep_ttl: bool = ..., keep_value: bool = ..., extend_only: bool = ..., new_lease: _Optional[_Union[NewLease, _Mapping]] = ...) -> None: ...
 
 class NewLease(_message.Message):
-    __slots__ = ("ttl_ms", "owner", "shard", "clock_drift_ppm_max")
+    __slots__ = ("ttl_ms", "owner")
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     OWNER_FIELD_NUMBER: _ClassVar[int]
-    SHARD_FIELD_NUMBER: _ClassVar[int]
-    CLOCK_DRIFT_PPM_MAX_FIELD_NUMBER: _ClassVar[int]
     ttl_ms: int
     owner: int
-    shard: int
-    clock_drift_ppm_max: int
-    def __init__(self, ttl_ms: _Optional[int] = ..., owner: _Optional[int] = ..., shard: _Optional[int] = ..., clock_drift_ppm_max: _Optional[int] = ...) -> None: ...
+    def __init__(self, ttl_ms: _Optional[int] = ..., owner: _Optional[int] = ...) -> None: ...
 
 class PutResponse(_message.Message):
     __slots__ = ("revision", "operation_id", "acks", "key", "found", "lease", "clock_drift_ppm_max", "served")

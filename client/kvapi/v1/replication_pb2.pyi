@@ -279,10 +279,14 @@ class TermStartCommand(_message.Message):
     def __init__(self) -> None: ...
 
 class TransactCommand(_message.Message):
-    __slots__ = ("part",)
+    __slots__ = ("part", "shard", "clock_drift_ppm_max")
     PART_FIELD_NUMBER: _ClassVar[int]
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    CLOCK_DRIFT_PPM_MAX_FIELD_NUMBER: _ClassVar[int]
     part: _two_phase_commit_pb2.TransactionPart
-    def __init__(self, part: _Optional[_Union[_two_phase_commit_pb2.TransactionPart, _Mapping]] = ...) -> None: ...
+    shard: int
+    clock_drift_ppm_max: int
+    def __init__(self, part: _Optional[_Union[_two_phase_commit_pb2.TransactionPart, _Mapping]] = ..., shard: _Optional[int] = ..., clock_drift_ppm_max: _Optional[int] = ...) -> None: ...
 
 class PrepareCommand(_message.Message):
     __slots__ = ("transaction", "anchor", "participants", "part", "request", "layout")

@@ -14,8 +14,7 @@ import logging
 import os
 import socket
 import time
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
 
 from kvapi.v1 import kv_pb2
 from kvclient import _retry
@@ -25,7 +24,7 @@ from kvclient._async.keyspace import AsyncKeyspace
 from kvclient._async.lease import AsyncLease
 from kvclient._backend import async_ as _backend
 from kvclient._decoding import key_value_from
-from kvclient._lease_requests import PendingGrant, granting_put, is_result_gone, ttl_ms
+from kvclient._lease_requests import PendingGrant, granting_put, ttl_ms
 from kvclient._lock_options import queue_name
 from kvclient._requests import Call, deadline_after, delete_call, range_call, txn_call
 from kvclient._txn_encoding import encode_compare, encode_operation
@@ -208,20 +207,24 @@ class LockKey:
         # A retry returns the lease of an earlier attempt, so the TTL counts from before the first
         # (invariant 28).
         sent = boot_time()
-        with keepalive.mutex:
-            if not state.end_reason:
-                part.pending = PendingGrant(call, context.executor.request_ids)
-                keepalive.add(part, sent)
-        self.lease.check()
+        pending = PendingGrant(call, context.executor.request_ids)
+        part.pending = pending
         try:
-            response: kv_pb2.TxnResponse = await context.execute(call, self.call_timeout)
-        except KvError as error:
-            if error.definite:
-                with keepalive.mutex:
-                    keepalive.replace_pending(part, None, sent)
-            if isinstance(error, RequestIdExpired):
-                self.lease.check()  # A release ends the request id.
-            raise
+            with keepalive.mutex:
+                if not state.end_reason:
+                    keepalive.add(part, sent)
+            self.lease.check()
+            try:
+                response: kv_pb2.TxnResponse = await context.execute(call, self.call_timeout)
+            except KvError as error:
+                if error.definite:
+                    with keepalive.mutex:
+                        keepalive.replace_pending(part, None, sent)
+                if isinstance(error, RequestIdExpired):
+                    self.lease.check()  # After a release, the request gets no new id.
+                raise
+        finally:
+            pending.end()
         with keepalive.mutex:
             granted = None
             if (put := granting_put(response)) is not None:
@@ -298,23 +301,25 @@ class LockKey:
         return is_confirmed
 
     async def discard(self) -> None:
-        """Remove the key before its successor joins the queue. Transient errors are raised.
+        """Make sure that the key is gone, so that a barrier cannot count both it and its successor.
 
-        If the cluster no longer has the result of a pending grant, its key is unknown and is left to expire.
+        Transient errors are raised, and so is every error that leaves a pending grant in effect.
         """
         state = self.state
-        # The release comes last, because it ends the request id of a pending grant even if it fails.
+        await state.keepalive.release(state, wait_s=0)
         for part in list(state.parts.values()):
-            with _ignoring_permanent_errors():
+            try:
                 await part.revoke(self.call_timeout, state.keepalive.pool)
-            if part.pending is not None:
-                with state.keepalive.mutex:
-                    state.keepalive.replace_pending(part, None, 0.0)
+            except KvError as error:
+                if part.pending is not None or _is_transient(error):
+                    raise
         if state.is_key_changed and state.lock_key is not None:  # The key may have lost its lease.
             call = delete_call(state.lock_key.key, Consistency.STRONG, None, None)
-            with _ignoring_permanent_errors():
+            try:
                 await self._context.execute(call, self.call_timeout)
-        await state.keepalive.release(state, wait_s=0)
+            except KvError as error:
+                if _is_transient(error):
+                    raise
 
 
 class Withdrawal:
@@ -412,15 +417,6 @@ async def wait_in_queue(
 
 def _is_transient(error: KvError) -> bool:
     return _retry.may_retry(error, is_repeatable=True, retries_conflict=True)
-
-
-@contextmanager
-def _ignoring_permanent_errors() -> Iterator[None]:
-    try:
-        yield
-    except KvError as error:
-        if _is_transient(error) and not is_result_gone(error):
-            raise
 
 
 def token_at(token: bytes, revision: int) -> bytes:

@@ -7,10 +7,9 @@ all parties watch. All keys up to that revision have passed and are not counted 
 
 from __future__ import annotations
 
-import os
 from functools import partial
 
-from kvclient._lease_requests import LEASE_TTL_S, revoke_call
+from kvclient._lease_requests import LEASE_TTL_S
 from kvclient._lock_options import queue_name
 from kvclient._requests import RANGE_LIMIT_MAX
 from kvclient._sync.context import ClientContext
@@ -36,8 +35,6 @@ class Party:
         self._passed = 0
         """The greatest value seen in the gate. It stays true even if another client deletes the gate."""
         self._must_wait = False
-        self._value = f"{this_process()} {os.urandom(8).hex()}".encode()
-        self._has_tried_to_join = False
 
     def wait(self, ttl: float, timeout: float | None) -> None:
         """Wait until all parties have arrived. Raises `LockTimeout` after `timeout` seconds."""
@@ -56,10 +53,7 @@ class Party:
             # The other parties may have counted the lost key and passed. They would not wait for a new one.
             if self._revision and (self._read_gate(entry))[0] >= self._revision:
                 return True
-            if self._has_tried_to_join:
-                self._remove_earlier_keys(entry)
-            self._has_tried_to_join = True
-            entry.join(self._value, RANGE_LIMIT_MAX - 1)
+            entry.join(this_process(), RANGE_LIMIT_MAX - 1)
             self._revision = entry.revision
         elif self._must_wait:
             entry.read_token = entry.wait(self._gate, self._gate + b"\0")
@@ -81,12 +75,6 @@ class Party:
             if opening.then(Put(self._gate, str(last), ttl=GATE_TTL_S)).commit(timeout=entry.call_timeout):
                 if last == entry.revision:
                     return True
-
-    def _remove_earlier_keys(self, entry: LockKey) -> None:
-        """Remove a key that `LockKey.discard` could not identify. The party would be counted twice."""
-        for key in self._keyspace.range(prefix=self._prefix, timeout=entry.call_timeout):
-            if key.value == self._value and key.lease:
-                self._context.execute(revoke_call(self._prefix, key.lease), entry.call_timeout)
 
     def _read_gate(self, entry: LockKey) -> tuple[int, int]:
         """Return the revision of the last lock key that has passed, and the gate's own revision."""

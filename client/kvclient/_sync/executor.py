@@ -267,6 +267,8 @@ class Executor:
         """Return the seconds to wait before a retry, or None if `error` must not be retried."""
         if isinstance(error, RequestIdExpired) and self.request_ids.renew(call, error.clock):
             return 0.0
+        if "executed" in error.metadata:  # The response is lost permanently.
+            return None
         # A get conflicts only if transactions are queued for its key. Its own must then join that queue.
         retries_conflict = call.method is not GET and (call.in_doubt or not call.continues_txn)
         if _retry.may_retry_corruption(error, call.attempts) or _retry.may_retry(

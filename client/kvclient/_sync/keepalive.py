@@ -31,7 +31,6 @@ from kvclient._lease_requests import (
     RENEW_LEASES_MAX,
     PendingGrant,
     granting_put,
-    is_result_gone,
     renew_call,
     revoke_call,
     ttl_ms,
@@ -87,11 +86,13 @@ class ShardLease:
         """Revoke the lease, or make sure that its pending grant never takes effect. Raises `KvError`."""
         lease = self.id
         if self.pending is not None:
-            put = granting_put(self.execute(self.pending.cancel_call(), timeout, pool))
-            if put is None:
-                return
-            lease = put.lease
-        self.execute(revoke_call(self.anchor, lease), timeout, pool)
+            try:
+                put = granting_put(self.execute(self.pending.cancel_call(), timeout, pool))
+                lease = 0 if put is None else put.lease
+            except KvError as error:
+                lease = self.pending.lease_from(error)
+        if lease:
+            self.execute(revoke_call(self.anchor, lease), timeout, pool)
 
 
 class LeaseState:
@@ -206,10 +207,8 @@ class LeaseKeepAlive:
 
     def replace_pending(self, part: ShardLease, granted: ShardLease | None, sent: float) -> None:
         """Replace a pending part by the outcome of its grant, which is None if there is no lease."""
-        assert part.pending is not None
-        part.pending.end()
         if part.lease.end_reason:
-            # The revocation of the pending part misses a grant that has got a new request id since.
+            # The revocation of the pending part may have failed.
             self._revoke_all([] if granted is None else [granted])
             return
         del self._parts[part]
@@ -323,8 +322,6 @@ class LeaseKeepAlive:
                 if self._is_closed:
                     self._changed.notify_all()
                 if error is None or self._is_closed or self._is_permanent(error) or time.monotonic() >= until:
-                    if part.pending is not None:
-                        part.pending.end()
                     return
             _backend.sleep(_backoff_after(error))
 
@@ -332,7 +329,7 @@ class LeaseKeepAlive:
         if isinstance(error, Unauthenticated):
             # A token or certificate in a directory may be replaced.
             return self._uri.credentials.directory is None
-        return is_result_gone(error) or isinstance(error, PermissionDenied | InvalidArgument | Unsupported)
+        return isinstance(error, PermissionDenied | InvalidArgument | Unsupported)
 
     def _note_outcome(self, part: ShardLease, error: KvError | None) -> None:
         if error is not None and _retry.may_retry(error, is_repeatable=True):

@@ -117,18 +117,10 @@ MUTANTS = (
         "keepalive.replace_pending(part, granted, boot_time())",
     ),
     _mutant(
-        "pending-grant-forgotten",
-        "The request id of a join without a response is acknowledged, so the shard forgets its lease.",
-        "kvclient._lease_requests",
-        "call.executes_once = False  # The executor would end the id after the last attempt.\n"
-        "        request_ids.begin(call)",
+        "lease-forgets-its-request",
+        "A shard that has evicted the result of a join cannot name its lease, so the key stays in the queue.",
+        "kvnode.shard.state_machine",
+        "self.expiry.grants.add(lease, request)",
         "pass",
-    ),
-    _mutant(
-        "barrier-keeps-unknown-key",
-        "A party joins a barrier again although a key whose response was lost is still there.",
-        "kvclient._async.barrier",
-        "if self._has_tried_to_join:",
-        "if False:",
     ),
 )

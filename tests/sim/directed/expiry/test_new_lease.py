@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import grpc
 import pytest
 
 from kvapi.v1 import kv_pb2
@@ -13,15 +14,31 @@ from kvclient._requests import Call
 from kvcommon.hashing import shard_of
 from kvcommon.lease_ids import shard_of_lease
 from kvnode import limits
+from kvnode.codec.messages import RequestId
+from kvnode.shard.leases import LeaseGrants
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.directed.etcd.caller import PREFIX, create
 from tests.sim.directed.security.test_identifiers import add_users
+from tests.sim.directed.space.test_full_store import SMALL, fill, limit
 from tests.sim.directed.steps import outcome
 
 
 def put(key: bytes = b"{a}1", lease_ttl_ms: int = 5_000, owner: int = 0, **fields: Any) -> dict[str, Any]:
-    """Return a put with a new lease, whose other fields the server must ignore."""
-    lease = {"ttl_ms": lease_ttl_ms, "owner": owner, "shard": 99, "clock_drift_ppm_max": 1}
+    """Return a put with a new lease."""
+    lease = {"ttl_ms": lease_ttl_ms, "owner": owner}
     return {"put": {"key": key, "new_lease": lease, **fields}}
+
+
+async def request_id(cluster: SimulatedCluster) -> dict[str, Any]:
+    """Return a new request id."""
+    started = (await cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"other"), timeout=5)).served.hlc
+    return {"session": bytes(16), "sequence": 1, "started": started}
+
+
+def forget_results(cluster: SimulatedCluster) -> None:
+    """Evict all client sessions of shard 0 on the first node."""
+    clients = cluster.node("n1").replicas[0].machine.clients
+    clients.forget_all(clients.time)
 
 
 def lease_count(cluster: SimulatedCluster) -> int:
@@ -47,10 +64,7 @@ def intercept_first_join(kv: AsyncClient, replacement: Any) -> None:
 async def test_puts_share_one_lease_that_a_retry_returns_and_that_expires(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    started = (await cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"other"), timeout=5)).served.hlc
-    request = kv_pb2.TxnRequest(
-        then=[put(b"{a}1"), put(b"{a}2")], request={"session": bytes(16), "sequence": 1, "started": started}
-    )
+    request = kv_pb2.TxnRequest(then=[put(b"{a}1"), put(b"{a}2")], request=await request_id(cluster))
     responses = [await cluster.stub(node).Txn(request, timeout=5) for node in ("n1", "n2", "n3")]
     ((lease, drift_ppm),) = {
         (result.put.lease, result.put.clock_drift_ppm_max)
@@ -100,8 +114,10 @@ async def test_new_lease_counts_against_the_limit_of_the_shard(
 ) -> None:
     monkeypatch.setattr(limits, "LEASES_PER_SHARD_MAX", 1)
     stub = cluster.stub("n1")
-    request = kv_pb2.TxnRequest(then=[put(lease_ttl_ms=60_000)])
+    request = kv_pb2.TxnRequest(then=[put(lease_ttl_ms=60_000)], request=await request_id(cluster))
     assert await outcome(stub.Txn(request, timeout=5)) == "OK"
+    assert await outcome(stub.Txn(request, timeout=5)) == "OK", "a retry needs no room"
+    request.request.sequence = 2
     assert await outcome(stub.Txn(request, timeout=5)) == "OVERLOADED"
     assert await outcome(stub.Grant(kv_pb2.GrantRequest(key=b"k"), timeout=5)) == "OVERLOADED"
 
@@ -195,22 +211,134 @@ async def test_key_is_removed_while_its_response_is_in_flight(
 async def test_lost_response_neither_blocks_a_lock_nor_counts_twice_in_a_barrier(
     cluster: SimulatedCluster, kv: AsyncClient, result: str
 ) -> None:
-    """If the shard no longer has the result, the caller of a lock waits until its unknown key has expired."""
+    """The client removes its key at once, even if the shard no longer has the result."""
 
     async def lose_response(send: Any) -> None:
         await send()
         await kv.put("other", "")
-        clients = cluster.node("n1").replicas[0].machine.clients
         if result == "forgotten":
-            clients.forget_all(clients.time)
+            forget_results(cluster)
         elif result == "discarded":
-            clients.discard_responses()
+            cluster.node("n1").replicas[0].machine.clients.discard_responses()
         raise errors.OutcomeUnknown("the response is lost")
 
     intercept_first_join(kv, lose_response)
-    async with kv.lock("job", ttl=10, wait_timeout=1 if result == "kept" else 15):
+    async with kv.lock("job", ttl=60, wait_timeout=1):
         assert await kv.count(prefix="lock/") == 1
     intercept_first_join(kv, lose_response)
     with pytest.raises(LockTimeout, match="fewer than 2"):
         await kv.barrier("phase", 2, ttl=60, wait_timeout=10)
     assert await kv.count(prefix="barrier/") == 0
+
+
+@pytest.mark.parametrize("state", ["not executed", "executed", "forgotten"])
+@on_simulated_cluster(nodes=1)
+async def test_join_is_cancelled_while_the_store_is_full(
+    cluster: SimulatedCluster, kv: AsyncClient, state: str
+) -> None:
+    """The request leaves no key, even if it arrives when there is space again (invariant 31)."""
+    sends = []
+
+    async def hang(send: Any) -> None:
+        sends.append(send)
+        if state != "not executed":
+            await send()
+        await asyncio.sleep(600)
+
+    await limit(cluster, SMALL)
+    other = await cluster.client("other")
+    intercept_first_join(other, hang)
+    acquiring = asyncio.create_task(other.lock("job", ttl=600).acquire())
+    await fill(kv)
+    if state == "forgotten":
+        forget_results(cluster)
+    acquiring.cancel()
+    await asyncio.wait([acquiring])
+    assert (await kv.count(prefix="lock/"), lease_count(cluster)) == (0, 0)
+    if state == "not executed":
+        assert not (await sends[0]()).results, "the cancellation has taken the request id"
+    await other.close()
+
+
+@on_simulated_cluster(nodes=1)
+async def test_cancelled_join_gets_no_new_request_id(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """The cancellation would miss an attempt under another id."""
+    election = kv.election("job", ttl=60)
+
+    async def resign_first(send: Any) -> None:
+        await election.resign()
+        forget_results(cluster)
+        await send()
+        raise errors.OutcomeUnknown("the response is lost")
+
+    intercept_first_join(kv, resign_first)
+    with pytest.raises(LockLost):
+        await election.campaign()
+    assert (await kv.count(prefix="lock/"), lease_count(cluster)) == (0, 0)
+
+
+@on_simulated_cluster(nodes=1)
+async def test_join_with_an_id_from_the_future_is_cancelled_when_the_id_becomes_valid(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    async def arrive_late(send: Any) -> None:
+        await election.resign()
+        await asyncio.sleep(5)
+        await send()
+        raise errors.OutcomeUnknown("the response is lost")
+
+    started = (await request_id(cluster))["started"]
+    kv._context.executor.request_ids._floor = started + ((limits.CLOCK_SKEW_MS_MAX + 2_000) << 16)
+    election = kv.election("job", ttl=60)
+    intercept_first_join(kv, arrive_late)
+    with pytest.raises(LockLost):
+        await election.campaign()
+    assert (await kv.count(prefix="lock/"), lease_count(cluster)) == (0, 0)
+
+
+@on_simulated_cluster(nodes=1)
+async def test_request_id_is_stored_for_as_long_as_its_lease_exists(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """Until then, the id grants no second lease, even with a later timestamp."""
+    stub = cluster.stub("n1")
+    request = kv_pb2.TxnRequest(then=[put()], request=await request_id(cluster))
+    lease = (await stub.Txn(request, timeout=5)).results[0].put.lease
+    forget_results(cluster)
+    await asyncio.sleep(1)
+    request.request.started = (await request_id(cluster))["started"]
+    assert await outcome(stub.Txn(request, timeout=5)) == "OUTCOME_UNKNOWN"
+    table = cluster.node("n1").replicas[0].machine.table
+    stored = RequestId.decode(request.request.SerializeToString())
+    assert LeaseGrants(table).lease_of(stored) == lease
+    await asyncio.sleep(5)
+    assert LeaseGrants(table).lease_of(stored) == 0
+
+
+@on_simulated_cluster()
+async def test_lease_of_an_evicted_result_is_named_only_to_its_user(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """Every node names it, whether it leads the shard or forwards the request (invariant 27)."""
+    request = kv_pb2.TxnRequest(then=[put(lease_ttl_ms=60_000)], request=await request_id(cluster))
+    owner, guest = await add_users(cluster, write=[b"{a}"])
+    lease = (await cluster.stub("n1").Txn(request, **owner)).results[0].put.lease
+    await asyncio.sleep(1)
+    for node in cluster.nodes:
+        cluster.node(node).replicas[0].machine.clients.forget_all(request.request.started)
+    for node in cluster.nodes:
+        assert await outcome(cluster.stub(node).Txn(request, **guest)) == "SESSION_EXPIRED"
+        with pytest.raises(grpc.RpcError) as raised:
+            await cluster.stub(node).Txn(request, **owner)
+        assert str(lease).encode() in dict(raised.value.trailing_metadata())["grpc-status-details-bin"]
+
+
+@on_simulated_cluster(nodes=1)
+async def test_key_in_a_keyspace_ends_with_its_new_lease(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """As with `KV.Grant`, etcd's clients see both revisions but not the lease (invariant 32)."""
+    etcd = await create(cluster)
+    watch = await etcd.watch()
+    await cluster.stub("n1").Txn(kv_pb2.TxnRequest(then=[put(PREFIX + b"a")]), timeout=5)
+    await asyncio.sleep(6)
+    events = await watch.events(3)
+    assert [(event.type, event.kv.mod_revision, event.kv.lease) for event in events] == [(0, 2, 0), (1, 3, 0)]
