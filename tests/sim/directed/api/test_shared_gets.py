@@ -87,10 +87,10 @@ async def test_invalid_and_corrupt_gets_fail_alone(nodes: InMemoryCluster) -> No
     node = nodes.leader(0)
     get = Responses.get
 
-    def get_or_fail(self: Responses, replica: Any, token: bytes, key: bytes, consistency: int) -> Any:
+    def get_or_fail(self: Responses, replica: Any, token: bytes, key: bytes, *rest: Any) -> Any:
         if key == corrupt:
             raise CorruptRow("the row is corrupt")
-        return get(self, replica, token, key, consistency)
+        return get(self, replica, token, key, *rest)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Responses, "get", get_or_fail)

@@ -86,14 +86,16 @@ async def test_backup_contains_a_transaction_completely_or_not_at_all(
     assert [backup for backup in backups if backup not in states] == []
 
 
+@pytest.mark.parametrize("commits_early", [False, True])
 @pytest.mark.parametrize("is_full", [False, True])
 @on_simulated_cluster(shards=2)
 async def test_backup_contains_an_acknowledged_transaction_without_a_decision(
-    cluster: SimulatedCluster, kv: AsyncClient, is_full: bool
+    cluster: SimulatedCluster, kv: AsyncClient, is_full: bool, commits_early: bool
 ) -> None:
-    withhold_decisions(cluster)
+    withhold_decisions(cluster, commits_early)
     keys = spread(b"k", 2, 2)
     await kv.txn().then(*(Put(key, "v") for key in keys)).commit()
+    await asyncio.sleep(0.1)
     for name in cluster.nodes:
         cluster.node(name).storage.driver.out_of_space = is_full
     stub = backup_stub(cluster, "n3")
