@@ -100,7 +100,8 @@ class ShardAdmin:
         """Return the member that `wanted` names, or else the best follower. Refuse an avoided node."""
         ranks = self.ranks()
         if not wanted:
-            healthy = [peer for peer in replica.raft.progress if self.detector.healthy(peer)]
+            voters = [peer for peer in replica.raft.progress if peer in replica.raft.configuration.voters]
+            healthy = [peer for peer in voters if self.detector.healthy(peer)]
             fit = [peer for peer in healthy if not ranks.get(peer, Rank()).is_avoided]
             return leader.most_advanced_follower(replica.raft, fit or healthy) or ""
         member = member_of(self.cluster_map(), wanted)

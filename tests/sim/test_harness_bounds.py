@@ -29,7 +29,7 @@ from tests.sim.simulation import check_weak_reads, simulate
 from tests.sim.staleness import Staleness
 from tests.sim.workload import WeakRead
 
-STUCK_SEED = "2"
+STUCK_SEED = "4"
 STALE_SEED = "109"
 LATE_SEED = "5"
 """Seeds that catch the canaries in cheap runs, with few nodes and slow heartbeats."""
