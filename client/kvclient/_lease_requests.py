@@ -1,7 +1,7 @@
 """Validates and encodes lease requests and the expiry options of writes.
 
 Lease requests need no request id and are retried like reads. Renewing or revoking twice is harmless, and a
-lease whose grant got no response has no keys and expires by itself.
+lease whose grant got no response has no keys and expires by itself. `PendingGrant` is the exception.
 """
 
 from __future__ import annotations
@@ -12,13 +12,17 @@ from collections.abc import Sequence
 from typing import Any
 
 from kvapi.v1 import kv_pb2
-from kvclient._requests import PUT, Call, Method, invalid, is_whole, quoted, seconds
+from kvclient._request_ids import RequestIds
+from kvclient._requests import PUT, TXN, Call, Method, invalid, is_whole, quoted, seconds
+from kvclient._routing import reason_of
+from kvclient.errors import KvError, Unavailable
 from kvclient.types import Consistency, Duration, StrOrBytes
 
 KEY_TTL_S = (0.1, 100 * 365 * 86_400)
 LEASE_TTL_S = (5, 86_400)
 RENEW_LEASES_MAX = 10_000
 RENEW_KEYS_MAX = 500
+_UNREACHABLE_REVISION = (1 << 64) - 1
 GRANT = Method("Grant")
 RENEW = Method("Renew")
 REVOKE = Method("Revoke")
@@ -86,6 +90,70 @@ def expiring(
 def grant_call(key: bytes, ttl: float) -> Call:
     """Build a request for a lease in the shard of `key`."""
     return Call(GRANT, kv_pb2.GrantRequest(key=key, ttl_ms=ttl_ms(ttl)), key, Consistency.STRONG)
+
+
+class PendingGrant:
+    """A transaction with a `new_lease`, from before it is sent until the client knows its outcome.
+
+    Without the response, the client has no lease id to revoke, so it cancels the request by its id. The id is
+    assigned at once, because the cancellation may precede the first attempt. `end` must follow.
+    """
+
+    def __init__(self, call: Call, request_ids: RequestIds) -> None:
+        self._call = call
+        self._request_ids = request_ids
+        call.executes_once = False  # The executor would assign another id.
+        request_ids.begin(call)
+
+    def cancel_call(self) -> Call:
+        """Build a transaction that has the same request id and no effect.
+
+        Only one of the two executes (invariant 12). The response therefore either names the lease, or proves
+        that there will never be one. A stored result is returned only to a request that names the same keys,
+        so the operations move to a branch that is never taken. The puts become deletes, because a full shard
+        rejects a put in either branch (invariant 31).
+        """
+        request = self._request_ids.freeze(self._call)
+        operations = [*request.then, *request.otherwise]
+        for operation in operations:
+            if operation.HasField("put"):
+                operation.delete.key = operation.put.key  # This clears `put`.
+        compares = [
+            kv_pb2.Compare(
+                key=compare.key, operator=kv_pb2.COMPARE_OPERATOR_NOT_EQUAL, revision=_UNREACHABLE_REVISION
+            )
+            for compare in request.compare
+        ]
+        empty = kv_pb2.TxnRequest(compare=compares, otherwise=operations, request=request.request)
+        call = Call(TXN, empty, None, Consistency.STRONG, empty.ByteSize(), anchor=self._call.anchor)
+        call.executes_once = False
+        return call
+
+    def lease_from(self, error: KvError) -> int:
+        """Return the lease that an error of `cancel_call` names, or 0 if it proves that there is none.
+
+        A shard that no longer has the result still knows the lease for as long as that exists.
+
+        Raises:
+            KvError: The error does not show the outcome.
+        """
+        if "executed" in error.metadata:
+            return int(error.metadata.get("lease", 0))
+        if reason_of(error) != "SESSION_EXPIRED":
+            raise error
+        if int(error.metadata.get("clock", 0)) < self._call.request.request.started:
+            # The shard rejects an id from the future only until its clock has caught up.
+            raise Unavailable(error.message) from error
+        return 0
+
+    def end(self) -> None:
+        """Mark the request as finished after its last attempt. It can still be cancelled."""
+        self._request_ids.end(self._call)
+
+
+def granting_put(response: kv_pb2.TxnResponse) -> kv_pb2.PutResponse | None:
+    """Return the result of the first put with a `new_lease`, or None if no lease was granted."""
+    return next((result.put for result in response.results if result.put.lease), None)
 
 
 def renew_call(anchor: bytes, leases: Sequence[int], keys: Sequence[kv_pb2.LeasedKey]) -> Call:

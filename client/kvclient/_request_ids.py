@@ -10,6 +10,7 @@ Invariants:
 
 from __future__ import annotations
 
+import copy
 import os
 import time
 from contextlib import AbstractContextManager
@@ -114,6 +115,12 @@ class RequestIds:
                 call.request_id = None
                 session.end(sequence)
 
+    def freeze(self, call: Call) -> Any:
+        """Keep `renew` from changing an operation's id from now on, and return a copy of its request."""
+        with self._mutex:
+            call.renewals = RENEWALS_MAX
+            return copy.deepcopy(call.request)
+
     def renew(self, call: Call, clock: int) -> bool:
         """Move an operation whose id was rejected, and all later ones, to a new client id.
 
@@ -121,10 +128,10 @@ class RequestIds:
         may still take effect, or if the operation was renewed too often. Operations that are rejected under
         the same client id all move to the same new one.
         """
-        if call.request_id is None or call.in_doubt or call.renewals == RENEWALS_MAX:
-            return False
-        old, _ = call.request_id  # The old id is abandoned, so its numbers need not be finished.
         with self._mutex:
+            if call.request_id is None or call.in_doubt or call.renewals == RENEWALS_MAX:
+                return False
+            old, _ = call.request_id  # The old id is abandoned, so its numbers need not be finished.
             if clock:
                 self._reported = (clock, time.monotonic())
                 self._floor = clock if clock > call.request.request.started > 0 else 0
@@ -132,7 +139,7 @@ class RequestIds:
             if session is None or session is old:
                 session = self._session = WriteSession()
             self._assign(call, session)
-        call.renewals += 1
+            call.renewals += 1
         return True
 
     def _assign(self, call: Call, session: WriteSession) -> None:

@@ -2030,6 +2030,48 @@ class RequestId(protobuf.Message):
         return decoded
 
 
+class NewLease(protobuf.Message):
+    """The message `kvapi.v1.NewLease`."""
+
+    __slots__ = ("owner", "ttl_ms")
+
+    def __init__(self, *, ttl_ms: int = 0, owner: int = 0) -> None:
+        self.ttl_ms = ttl_ms
+        self.owner = owner
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.ttl_ms:
+            protobuf.write_uint64(out, 1, self.ttl_ms)
+        if self.owner:
+            protobuf.write_uint32(out, 2, self.owner)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> NewLease:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return NewLease.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.NewLease, data, parts_max)
+        return NewLease.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> NewLease:
+        """Read the message that extends to the offset `end`."""
+        decoded = NewLease()
+        while reader.at < end:
+            tag = reader.tag()
+            if tag == 8:
+                decoded.ttl_ms = reader.uint64()
+            elif tag == 16:
+                decoded.owner = reader.uint32()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
 class PutRequest(protobuf.Message):
     """The message `kvapi.v1.PutRequest`."""
 
@@ -2043,6 +2085,7 @@ class PutRequest(protobuf.Message):
         "key",
         "key_text",
         "lease",
+        "new_lease",
         "request",
         "sequential",
         "session",
@@ -2052,6 +2095,7 @@ class PutRequest(protobuf.Message):
         "value_text",
     )
     REQUEST_FIELD: Final = 10
+    NEW_LEASE_FIELD: Final = 17
 
     def __init__(
         self,
@@ -2072,6 +2116,7 @@ class PutRequest(protobuf.Message):
         keep_ttl: bool = False,
         keep_value: bool = False,
         extend_only: bool = False,
+        new_lease: NewLease | None = None,
     ) -> None:
         self.key = key
         self.value = value
@@ -2089,6 +2134,7 @@ class PutRequest(protobuf.Message):
         self.keep_ttl = keep_ttl
         self.keep_value = keep_value
         self.extend_only = extend_only
+        self.new_lease = new_lease
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -2124,6 +2170,8 @@ class PutRequest(protobuf.Message):
             protobuf.write_boolean(out, 15, self.keep_value)
         if self.extend_only:
             protobuf.write_boolean(out, 16, self.extend_only)
+        if self.new_lease is not None:
+            protobuf.write_blob(out, 17, self.new_lease.encode())
         return out.getvalue()
 
     @staticmethod
@@ -2173,6 +2221,8 @@ class PutRequest(protobuf.Message):
                 decoded.keep_value = reader.boolean()
             elif tag == 128:
                 decoded.extend_only = reader.boolean()
+            elif tag == 138 and decoded.new_lease is None:
+                decoded.new_lease = NewLease.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -2928,7 +2978,7 @@ class Served(protobuf.Message):
 class PutResponse(protobuf.Message):
     """The message `kvapi.v1.PutResponse`."""
 
-    __slots__ = ("acks", "found", "key", "operation_id", "revision", "served")
+    __slots__ = ("acks", "clock_drift_ppm_max", "found", "key", "lease", "operation_id", "revision", "served")
     SERVED_FIELD: Final = 15
 
     def __init__(
@@ -2939,6 +2989,8 @@ class PutResponse(protobuf.Message):
         acks: int = 0,
         key: bytes = b"",
         found: bool | None = None,
+        lease: int = 0,
+        clock_drift_ppm_max: int = 0,
         served: Served | None = None,
     ) -> None:
         self.revision = revision
@@ -2946,6 +2998,8 @@ class PutResponse(protobuf.Message):
         self.acks = acks
         self.key = key
         self.found = found
+        self.lease = lease
+        self.clock_drift_ppm_max = clock_drift_ppm_max
         self.served = served
 
     def encode(self) -> bytes:
@@ -2960,6 +3014,10 @@ class PutResponse(protobuf.Message):
             protobuf.write_blob(out, 4, self.key)
         if self.found is not None:
             protobuf.write_boolean(out, 5, self.found)
+        if self.lease:
+            protobuf.write_uint64(out, 6, self.lease)
+        if self.clock_drift_ppm_max:
+            protobuf.write_uint32(out, 7, self.clock_drift_ppm_max)
         if self.served is not None:
             protobuf.write_blob(out, 15, self.served.encode())
         return out.getvalue()
@@ -2989,6 +3047,10 @@ class PutResponse(protobuf.Message):
                 decoded.key = reader.blob()
             elif tag == 40:
                 decoded.found = reader.boolean()
+            elif tag == 48:
+                decoded.lease = reader.uint64()
+            elif tag == 56:
+                decoded.clock_drift_ppm_max = reader.uint32()
             elif tag == 122 and decoded.served is None:
                 decoded.served = Served.read(reader, reader.enter())
             else:
@@ -5282,16 +5344,24 @@ class TransactionPart(protobuf.Message):
 class TransactCommand(protobuf.Message):
     """The message `kvapi.v1.TransactCommand`."""
 
-    __slots__ = ("part",)
+    __slots__ = ("clock_drift_ppm_max", "part", "shard")
     PART_FIELD: Final = 1
 
-    def __init__(self, *, part: TransactionPart | None = None) -> None:
+    def __init__(
+        self, *, part: TransactionPart | None = None, shard: int = 0, clock_drift_ppm_max: int = 0
+    ) -> None:
         self.part = part
+        self.shard = shard
+        self.clock_drift_ppm_max = clock_drift_ppm_max
 
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.part is not None:
             protobuf.write_blob(out, 1, self.part.encode())
+        if self.shard:
+            protobuf.write_uint32(out, 2, self.shard)
+        if self.clock_drift_ppm_max:
+            protobuf.write_uint32(out, 3, self.clock_drift_ppm_max)
         return out.getvalue()
 
     @staticmethod
@@ -5311,6 +5381,10 @@ class TransactCommand(protobuf.Message):
             tag = reader.tag()
             if tag == 10 and decoded.part is None:
                 decoded.part = TransactionPart.read(reader, reader.enter())
+            elif tag == 16:
+                decoded.shard = reader.uint32()
+            elif tag == 24:
+                decoded.clock_drift_ppm_max = reader.uint32()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -5524,7 +5598,7 @@ class PrepareCommand(protobuf.Message):
 class DecideCommand(protobuf.Message):
     """The message `kvapi.v1.DecideCommand`."""
 
-    __slots__ = ("commit", "forget", "response", "succeeded", "transaction")
+    __slots__ = ("commit", "committed_at", "forget", "response", "succeeded", "transaction")
     TRANSACTION_FIELD: Final = 1
     FORGET_FIELD: Final = 5
 
@@ -5536,12 +5610,14 @@ class DecideCommand(protobuf.Message):
         succeeded: bool = False,
         response: bytes = b"",
         forget: list[TransactionId] | None = None,
+        committed_at: int = 0,
     ) -> None:
         self.transaction = transaction
         self.commit = commit
         self.succeeded = succeeded
         self.response = response
         self.forget: list[TransactionId] = [] if forget is None else forget
+        self.committed_at = committed_at
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -5555,6 +5631,8 @@ class DecideCommand(protobuf.Message):
             protobuf.write_blob(out, 4, self.response)
         for forget_item in self.forget:
             protobuf.write_blob(out, 5, forget_item.encode())
+        if self.committed_at:
+            protobuf.write_fixed64(out, 6, self.committed_at)
         return out.getvalue()
 
     @staticmethod
@@ -5582,6 +5660,62 @@ class DecideCommand(protobuf.Message):
                 decoded.response = reader.blob()
             elif tag == 42:
                 decoded.forget.append(TransactionId.read(reader, reader.enter()))
+            elif tag == 49:
+                decoded.committed_at = reader.fixed64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class EarlyCommit(protobuf.Message):
+    """The message `kvapi.v1.EarlyCommit`."""
+
+    __slots__ = ("anchor", "anchor_vote", "decided_up_to", "response")
+
+    def __init__(
+        self, *, anchor: int = 0, anchor_vote: int = 0, decided_up_to: int = 0, response: bytes = b""
+    ) -> None:
+        self.anchor = anchor
+        self.anchor_vote = anchor_vote
+        self.decided_up_to = decided_up_to
+        self.response = response
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.anchor:
+            protobuf.write_uint32(out, 1, self.anchor)
+        if self.anchor_vote:
+            protobuf.write_uint64(out, 2, self.anchor_vote)
+        if self.decided_up_to:
+            protobuf.write_uint64(out, 3, self.decided_up_to)
+        if len(self.response):
+            protobuf.write_blob(out, 4, self.response)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> EarlyCommit:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return EarlyCommit.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(two_phase_commit_pb2.EarlyCommit, data, parts_max)
+        return EarlyCommit.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> EarlyCommit:
+        """Read the message that extends to the offset `end`."""
+        decoded = EarlyCommit()
+        while reader.at < end:
+            tag = reader.tag()
+            if tag == 8:
+                decoded.anchor = reader.uint32()
+            elif tag == 16:
+                decoded.anchor_vote = reader.uint64()
+            elif tag == 24:
+                decoded.decided_up_to = reader.uint64()
+            elif tag == 34:
+                decoded.response = reader.blob()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -5591,8 +5725,9 @@ class DecideCommand(protobuf.Message):
 class ResolveCommand(protobuf.Message):
     """The message `kvapi.v1.ResolveCommand`."""
 
-    __slots__ = ("commit", "committed_at", "succeeded", "transaction", "unless_voted")
+    __slots__ = ("commit", "committed_at", "early", "succeeded", "transaction", "unless_voted")
     TRANSACTION_FIELD: Final = 1
+    EARLY_FIELD: Final = 6
 
     def __init__(
         self,
@@ -5602,12 +5737,14 @@ class ResolveCommand(protobuf.Message):
         succeeded: bool = False,
         committed_at: int = 0,
         unless_voted: bool = False,
+        early: EarlyCommit | None = None,
     ) -> None:
         self.transaction = transaction
         self.commit = commit
         self.succeeded = succeeded
         self.committed_at = committed_at
         self.unless_voted = unless_voted
+        self.early = early
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -5621,6 +5758,8 @@ class ResolveCommand(protobuf.Message):
             protobuf.write_fixed64(out, 4, self.committed_at)
         if self.unless_voted:
             protobuf.write_boolean(out, 5, self.unless_voted)
+        if self.early is not None:
+            protobuf.write_blob(out, 6, self.early.encode())
         return out.getvalue()
 
     @staticmethod
@@ -5648,6 +5787,8 @@ class ResolveCommand(protobuf.Message):
                 decoded.committed_at = reader.fixed64()
             elif tag == 40:
                 decoded.unless_voted = reader.boolean()
+            elif tag == 50 and decoded.early is None:
+                decoded.early = EarlyCommit.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -7481,8 +7622,9 @@ class Command(protobuf.Message):
 class EndedTransaction(protobuf.Message):
     """The message `kvapi.v1.EndedTransaction`."""
 
-    __slots__ = ("committed", "committed_at", "number", "succeeded", "transaction", "unresolved")
+    __slots__ = ("committed", "committed_at", "early", "number", "succeeded", "transaction", "unresolved")
     TRANSACTION_FIELD: Final = 1
+    EARLY_FIELD: Final = 7
 
     def __init__(
         self,
@@ -7493,6 +7635,7 @@ class EndedTransaction(protobuf.Message):
         committed_at: int = 0,
         unresolved: list[int] | None = None,
         number: int = 0,
+        early: EarlyCommit | None = None,
     ) -> None:
         self.transaction = transaction
         self.committed = committed
@@ -7500,6 +7643,7 @@ class EndedTransaction(protobuf.Message):
         self.committed_at = committed_at
         self.unresolved: list[int] = [] if unresolved is None else unresolved
         self.number = number
+        self.early = early
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -7514,6 +7658,8 @@ class EndedTransaction(protobuf.Message):
         protobuf.write_packed(out, 5, self.unresolved)
         if self.number:
             protobuf.write_uint64(out, 6, self.number)
+        if self.early is not None:
+            protobuf.write_blob(out, 7, self.early.encode())
         return out.getvalue()
 
     @staticmethod
@@ -7543,6 +7689,8 @@ class EndedTransaction(protobuf.Message):
                 reader.packed(decoded.unresolved, protobuf.UINT32_MAX)
             elif tag == 48:
                 decoded.number = reader.uint64()
+            elif tag == 58 and decoded.early is None:
+                decoded.early = EarlyCommit.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -7824,7 +7972,16 @@ class CollectResponse(protobuf.Message):
 class DecideRequest(protobuf.Message):
     """The message `kvapi.v1.DecideRequest`."""
 
-    __slots__ = ("anchor", "commit", "message", "request", "response", "succeeded", "transaction")
+    __slots__ = (
+        "anchor",
+        "commit",
+        "committed_at",
+        "message",
+        "request",
+        "response",
+        "succeeded",
+        "transaction",
+    )
     MESSAGE_FIELD: Final = 1
     TRANSACTION_FIELD: Final = 2
     REQUEST_FIELD: Final = 6
@@ -7839,6 +7996,7 @@ class DecideRequest(protobuf.Message):
         succeeded: bool = False,
         request: RequestId | None = None,
         response: bytes = b"",
+        committed_at: int = 0,
     ) -> None:
         self.message = message
         self.transaction = transaction
@@ -7847,6 +8005,7 @@ class DecideRequest(protobuf.Message):
         self.succeeded = succeeded
         self.request = request
         self.response = response
+        self.committed_at = committed_at
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -7864,6 +8023,8 @@ class DecideRequest(protobuf.Message):
             protobuf.write_blob(out, 6, self.request.encode())
         if len(self.response):
             protobuf.write_blob(out, 7, self.response)
+        if self.committed_at:
+            protobuf.write_fixed64(out, 8, self.committed_at)
         return out.getvalue()
 
     @staticmethod
@@ -7895,6 +8056,8 @@ class DecideRequest(protobuf.Message):
                 decoded.request = RequestId.read(reader, reader.enter())
             elif tag == 58:
                 decoded.response = reader.blob()
+            elif tag == 65:
+                decoded.committed_at = reader.fixed64()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -8189,9 +8352,10 @@ class PrepareResponse(protobuf.Message):
 class ResolveRequest(protobuf.Message):
     """The message `kvapi.v1.ResolveRequest`."""
 
-    __slots__ = ("commit", "committed_at", "message", "shard", "succeeded", "transaction")
+    __slots__ = ("commit", "committed_at", "early", "message", "shard", "succeeded", "transaction")
     MESSAGE_FIELD: Final = 1
     TRANSACTION_FIELD: Final = 2
+    EARLY_FIELD: Final = 7
 
     def __init__(
         self,
@@ -8202,6 +8366,7 @@ class ResolveRequest(protobuf.Message):
         commit: bool = False,
         succeeded: bool = False,
         committed_at: int = 0,
+        early: EarlyCommit | None = None,
     ) -> None:
         self.message = message
         self.transaction = transaction
@@ -8209,6 +8374,7 @@ class ResolveRequest(protobuf.Message):
         self.commit = commit
         self.succeeded = succeeded
         self.committed_at = committed_at
+        self.early = early
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -8224,6 +8390,8 @@ class ResolveRequest(protobuf.Message):
             protobuf.write_boolean(out, 5, self.succeeded)
         if self.committed_at:
             protobuf.write_fixed64(out, 6, self.committed_at)
+        if self.early is not None:
+            protobuf.write_blob(out, 7, self.early.encode())
         return out.getvalue()
 
     @staticmethod
@@ -8253,6 +8421,8 @@ class ResolveRequest(protobuf.Message):
                 decoded.succeeded = reader.boolean()
             elif tag == 49:
                 decoded.committed_at = reader.fixed64()
+            elif tag == 58 and decoded.early is None:
+                decoded.early = EarlyCommit.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -8361,7 +8531,16 @@ class TransactionStatusRequest(protobuf.Message):
 class TransactionStatusResponse(protobuf.Message):
     """The message `kvapi.v1.TransactionStatusResponse`."""
 
-    __slots__ = ("committed_at", "layout", "message", "participants", "state", "succeeded", "vote")
+    __slots__ = (
+        "committed_at",
+        "layout",
+        "message",
+        "participants",
+        "response",
+        "state",
+        "succeeded",
+        "vote",
+    )
     MESSAGE_FIELD: Final = 1
     VOTE_FIELD: Final = 5
     LAYOUT_FIELD: Final = 7
@@ -8376,6 +8555,7 @@ class TransactionStatusResponse(protobuf.Message):
         vote: PrepareResponse | None = None,
         participants: list[int] | None = None,
         layout: ResponseLayout | None = None,
+        response: bytes = b"",
     ) -> None:
         self.message = message
         self.state = state
@@ -8384,6 +8564,7 @@ class TransactionStatusResponse(protobuf.Message):
         self.vote = vote
         self.participants: list[int] = [] if participants is None else participants
         self.layout = layout
+        self.response = response
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -8400,6 +8581,8 @@ class TransactionStatusResponse(protobuf.Message):
         protobuf.write_packed(out, 6, self.participants)
         if self.layout is not None:
             protobuf.write_blob(out, 7, self.layout.encode())
+        if len(self.response):
+            protobuf.write_blob(out, 8, self.response)
         return out.getvalue()
 
     @staticmethod
@@ -8431,6 +8614,8 @@ class TransactionStatusResponse(protobuf.Message):
                 reader.packed(decoded.participants, protobuf.UINT32_MAX)
             elif tag == 58 and decoded.layout is None:
                 decoded.layout = ResponseLayout.read(reader, reader.enter())
+            elif tag == 66:
+                decoded.response = reader.blob()
             else:
                 raise UnusualEncoding
         reader.leave(end)

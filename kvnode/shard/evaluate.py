@@ -23,6 +23,7 @@ from kvnode.codec.messages import (
     IncrementRequest,
     IncrementResponse,
     KeyValue,
+    NewLease,
     PutResponse,
     RangeRequest,
     RangeResponse,
@@ -34,7 +35,7 @@ from kvnode.shard.budget import Budget, WorkMeter, copy_cost, too_much_work, wri
 from kvnode.shard.counters import added, number_of
 from kvnode.shard.expiry import Expiry
 from kvnode.shard.version import Version
-from kvnode.types import Index
+from kvnode.types import Hlc, Index
 
 EQUAL: Final[int] = kv_pb2.COMPARE_OPERATOR_EQUAL
 NOT_EQUAL: Final[int] = kv_pb2.COMPARE_OPERATOR_NOT_EQUAL
@@ -114,6 +115,22 @@ class Write:
         self.old = old
         self.lifetime = lifetime
 
+    def staged_version(self, revision: Index, hlc: Hlc) -> Version:
+        """Return the version that the write of a prepared transaction creates when it is applied.
+
+        Its revision in a keyspace stays 0, and a restore assigns an unused one. Any guess could be a revision
+        at which a client of the lost cluster has seen another value.
+        """
+        old = self.old
+        expires, lease = self.lifetime
+        existed = old is not None and old.value is not None
+        created = old.create_revision if old is not None and existed else revision
+        number = old.version + 1 if old is not None and existed else 1
+        hlc = max(hlc, old.hlc + 1 if old else 0)
+        new = Version(revision, created, number, hlc, revision, "", 0, self.value, expires, lease)
+        new.keyspace_create_revision = old.keyspace_create_revision if old else 0
+        return new
+
 
 def _version_of(key: bytes, state: State, known: Versions) -> Version | None:
     return known[key] if key in known else state.version(key)
@@ -168,6 +185,12 @@ def check_puts(operations: Operations, state: State) -> None:
                 f"a sequential put was assigned the key {quote_key(put.key)}, which another operation in "
                 "the same branch also writes; use a different key for that operation",
             )
+
+
+def new_leases(operations: Operations) -> list[NewLease]:
+    """Return the `new_lease` of each put that has one. Together they stand for a single lease."""
+    puts = [operation.put for operation in operations]
+    return [put.new_lease for put in puts if put is not None and put.new_lease is not None]
 
 
 def has_sequential_put(operations: Operations) -> bool:

@@ -109,4 +109,18 @@ MUTANTS = (
         "",
         scenario="paused-holders",
     ),
+    _mutant(
+        "new-lease-counts-from-response",
+        "A holder counts the first TTL of its lock from the response, which may be that of a retry.",
+        "kvclient._async.lock_key",
+        "keepalive.replace_pending(part, granted, sent)",
+        "keepalive.replace_pending(part, granted, boot_time())",
+    ),
+    _mutant(
+        "lease-forgets-its-request",
+        "A shard that has evicted the result of a join cannot name its lease, so the key stays in the queue.",
+        "kvnode.shard.state_machine",
+        "self.expiry.grants.add(lease, request)",
+        "pass",
+    ),
 )

@@ -86,19 +86,34 @@ async def test_backup_contains_a_transaction_completely_or_not_at_all(
     assert [backup for backup in backups if backup not in states] == []
 
 
+@pytest.mark.parametrize("commits_early", [False, True])
 @pytest.mark.parametrize("is_full", [False, True])
 @on_simulated_cluster(shards=2)
 async def test_backup_contains_an_acknowledged_transaction_without_a_decision(
-    cluster: SimulatedCluster, kv: AsyncClient, is_full: bool
+    cluster: SimulatedCluster, kv: AsyncClient, is_full: bool, commits_early: bool
 ) -> None:
-    withhold_decisions(cluster)
+    withhold_decisions(cluster, commits_early)
     keys = spread(b"k", 2, 2)
     await kv.txn().then(*(Put(key, "v") for key in keys)).commit()
+    await asyncio.sleep(0.1)
     for name in cluster.nodes:
         cluster.node(name).storage.driver.out_of_space = is_full
     stub = backup_stub(cluster, "n3")
     backup = contents(await read_backup(stub, await stub.BeginBackup(BeginBackupRequest())))
     assert sorted(backup) == sorted(keys)
+
+
+@on_simulated_cluster(shards=2)
+async def test_backup_does_not_pass_on_commits_that_no_snapshot_needs(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """Each shard keeps the last early commit of each anchor, so their number grows quadratically."""
+    await kv.txn().then(*(Put(key, "v") for key in spread(b"k", 2, 2))).commit()
+    await asyncio.sleep(1)
+    node = cluster.node("n3")
+    assert any(replica.machine.transactions.early_commits for replica in node.replicas.values())
+    begun = await backup_stub(cluster, "n3").BeginBackup(BeginBackupRequest())
+    assert node.serving.backups._running[begun.backup].commits == []
 
 
 @on_simulated_cluster()
