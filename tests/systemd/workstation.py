@@ -33,8 +33,10 @@ _SSH = f"""#!/bin/bash
 # ssh HOST COMMAND...
 host=$1
 shift
-exec nsenter --target "$(cat @hosts@/"$host")" --all --wdns=/root {_LOGIN} bash -c "$*"
+exec nsenter --target "$(cat @hosts@/"$host")" --all --no-fork --wdns=/root {_LOGIN} \\
+  sh -c 'bash -c "$1"; exit' ssh "$*"
 """
+"""The shell forks instead of nsenter, which can hang if the host powers off during the command."""
 _SCP = """#!/bin/bash
 # scp FILE HOST:PATH
 [ $# = 2 ] && exec ssh "${2%%:*}" "cat > ${2#*:}" < "$1"
