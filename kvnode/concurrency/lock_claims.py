@@ -17,6 +17,7 @@ from kvnode.protocol.two_phase_commit.lock_queue import LockQueue, Waiter
 from kvnode.protocol.two_phase_commit.locks import WORK_COUNTED_MIN, Locks, LockTable
 from kvnode.runtime.waiters import resolve
 from kvnode.runtime.work_queue import WorkQueue
+from kvnode.shard.budget import read_cost
 from kvnode.shard.evaluate import effects_of, written_keys
 from kvnode.shard.replica import Replica
 from kvnode.shard.version import Version
@@ -78,7 +79,9 @@ class ShardQueue:
                 branch = prepared.part.then if command.succeeded else prepared.part.otherwise
                 operations = [operation for operation in branch if key in written_keys([operation])]
                 for write in effects_of(operations, machine, {}):
-                    return write.staged_version(prepared.index, command.committed_at)
+                    version = write.staged_version(prepared.index, command.committed_at)
+                    self._work_queue.charge(len(branch) + read_cost(key, len(version.value or b"")))
+                    return version
         return None
 
     def count_ahead(self, wanted: Locks) -> int:

@@ -75,6 +75,7 @@ class RangeRead(Operation):
     def _on_part(self, part: _Part) -> None:
         assert part.found is not None
         self._parts[part.read.shard] = part.found
+        self._hold(part.found)
         self._missing -= 1
         if self._missing:
             return
@@ -90,6 +91,11 @@ class RangeRead(Operation):
             self._count_step(None)
         else:
             self._read_page(None)
+
+    def _hold(self, found: Replica | RangeResponse) -> None:
+        """Count a peer's page, which stays in memory while another shard waits for a lock."""
+        if isinstance(found, RangeResponse):
+            self.context.long_wait.hold(sum([len(item.key) + len(item.value) for item in found.items]))
 
     def _stale_shards(self) -> list[Shard]:
         """Return the shards whose replicas have exceeded the staleness bound while the others were prepared.
@@ -189,6 +195,7 @@ class RangeRead(Operation):
 
     def _on_queued_part(self, shard: Shard, response: bytes) -> None:
         self._parts[shard] = RangeResponse.decode(response)
+        self._hold(self._parts[shard])
         self._read_page(None)
 
     def _conflicting_prepare(self, replica: Replica, seen: Interval) -> Index | None:

@@ -45,15 +45,19 @@ class CollectReads(Operation):
         self._parts = parts
         self._passes = 0
         self._running: list[CollectPart] = []
-        self._before: dict[Shard, CollectResponse] = {}
+        self._before: dict[Shard, int] = {}
+        """The fingerprints of the previous pass."""
         self._found: dict[Shard, CollectResponse] = {}
+        self._found_bytes = 0
 
     def advance(self) -> None:
         """Read all shards once."""
         consistency = STRONG if self._passes else EVENTUAL
         self._passes += 1
-        self._before = self._found
+        self._before = {shard: collected.fingerprint for shard, collected in self._found.items()}
         self._found = {}
+        self.context.long_wait.hold(-self._found_bytes)
+        self._found_bytes = 0
         span = self.context.timeline.enter_with_span(SHARD_READS)
         context = self.context.untimed()
         running = [
@@ -74,9 +78,12 @@ class CollectReads(Operation):
         found = self._found
         found[shard] = collected
         if len(found) < len(self._parts.parts):
+            size_bytes = len(collected.encode())  # Another shard may wait for a lock.
+            self.context.long_wait.hold(size_bytes)
+            self._found_bytes += size_bytes
             return
         before = self._before
-        if before and all(found[other].fingerprint == before[other].fingerprint for other in found):
+        if before and all(found[other].fingerprint == before[other] for other in found):
             self.finish(
                 merge_results(self._parts.layout, {other: found[other] for other in self._parts.parts})
             )

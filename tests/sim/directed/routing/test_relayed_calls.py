@@ -143,9 +143,11 @@ async def test_uncontended_transaction_costs_four_entries_and_two_relayed_calls(
     assert not anchor.replicas[0].machine.transactions.unresolved_commits
 
 
-async def commit_without_release(nodes: InMemoryCluster, shard: int) -> kv_pb2.TxnRequest:
+async def commit_without_release(
+    nodes: InMemoryCluster, shard: int, value: bytes = b"first"
+) -> kv_pb2.TxnRequest:
     """Commit a transaction on shard 0 and `shard`, whose resolution in `shard` stays uncommitted."""
-    request = kv_pb2.TxnRequest(then=[put(key_in(nodes, each), b"first") for each in (0, shard)])
+    request = kv_pb2.TxnRequest(then=[put(key_in(nodes, each), value) for each in (0, shard)])
     await serve(nodes.leader(0).kv, request)
     nodes.leader(shard).replicas[shard].raft.commits_paused = True
     await asyncio.sleep(0.01)
@@ -184,6 +186,34 @@ async def test_get_returns_a_committed_write_before_it_is_applied(nodes: InMemor
     for response in (early, late):
         response.ClearField("served")
     assert (early.value, early.version, early) == (b"first", 2, late)
+
+
+@on_in_memory_cluster
+async def test_get_of_a_committed_write_is_charged_for_its_size(nodes: InMemoryCluster) -> None:
+    other = other_leaders_shard(nodes)
+    node = nodes.leader(other)
+    await commit_without_release(nodes, other, bytes(1000 * 1024))
+    meter = node.replicas[other].machine.meter
+    before = meter.total
+    await serve(node.kv, kv_pb2.GetRequest(key=key_in(nodes, other)))
+    assert meter.total - before >= 1000
+    node.replicas[other].raft.commits_paused = False
+
+
+@on_in_memory_cluster
+async def test_waiting_read_only_transaction_counts_the_results_that_it_holds(nodes: InMemoryCluster) -> None:
+    other = other_leaders_shard(nodes)
+    node = nodes.leader(other)
+    large = key_in(nodes, next(shard for shard in range(SHARDS) if shard not in (0, other)))
+    await nodes.put(large, bytes(100_000))
+    await commit_without_release(nodes, other)
+    request = kv_pb2.TxnRequest(then=[get(large), get(key_in(nodes, other))])
+    reading = asyncio.ensure_future(serve(node.kv, request))
+    await asyncio.sleep(0.01)
+    assert 90_000 < node.kv.admission.parked_bytes.total < 110_000
+    node.replicas[other].raft.commits_paused = False
+    await reading
+    assert node.kv.admission.parked_bytes.total == 0
 
 
 @on_in_memory_cluster
