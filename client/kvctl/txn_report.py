@@ -1,6 +1,6 @@
 """Merges the replicas' reports on multi-shard transactions, for `kvctl txn list` and `kvctl txn show`.
 
-The log of the anchor shard decides a transaction, and each participant applies the decision independently.
+The log of the anchor shard decides a transaction, but a participant may apply a certain commit earlier.
 Shards and replicas may therefore report different states at the same moment. A decision never changes, so any
 replica that reports one is authoritative. This module does no I/O.
 """

@@ -23,7 +23,7 @@ def _commands() -> list[Command]:
     They include puts, a delete, a request id, eventual writes from two origins, and both prepared and
     resolved transactions.
     """
-    txn = [two_phase_commit_pb2.TransactionId(start=n, id=bytes([n]) * 16) for n in range(1, 5)]
+    txn = [two_phase_commit_pb2.TransactionId(start=n, id=bytes([n]) * 16) for n in range(1, 6)]
     put = [kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key=b"t%d" % n, value=b"in %d" % n)) for n in range(4)]
     prepare = [
         replication_pb2.PrepareCommand(
@@ -47,6 +47,8 @@ def _commands() -> list[Command]:
         node="n3", incarnation=2, sequence=2, hlc=NOW, base=9, key=b"t0", value=b"waits"
     )
     name = kv_pb2.RequestId(session=b"c" * 16, sequence=1, started=NOW)
+    early = {"transaction": txn[4], "anchor": 1, "participants": [0, 1], "part": {"then": [put[3]]}}
+    leased = {"then": [{"put": {"key": b"lock", "new_lease": {"ttl_ms": 60_000}}}]}
     return [
         Command(term_start=replication_pb2.TermStartCommand()),
         *(Command(put=replication_pb2.PutCommand(key=b"k%d" % n, value=b"value %d" % n)) for n in range(5)),
@@ -61,6 +63,9 @@ def _commands() -> list[Command]:
         Command(keyspace={"keyspace": "ks", "create": {}}),
         Command(keyspace={"keyspace": "ks", "lease_grant": {"ID": 1, "TTL": 60}}),
         *(Command(keyspace={"keyspace": "ks", "put": {"key": b"k", "lease": lease}}) for lease in (0, 1)),
+        Command(prepare=early),
+        Command(resolve={"transaction": txn[4], "commit": True, "succeeded": True, "early": {"anchor": 1}}),
+        Command(transact={"part": leased}, request={"session": b"c" * 16, "sequence": 2, "started": NOW}),
     ]
 
 
@@ -75,7 +80,7 @@ def rows() -> tuple[tuple[bytes, bytes], ...]:
         machine.apply(Entry(index, 1, int(replication_pb2.ENTRY_KIND_COMMAND), command.SerializeToString()))
     machine.before_freeze()
     found = tuple(table.scan(b"", None))
-    assert {key[0] for key, _ in found} == set(b"bcdehjkmnpqstuwz"), "a kind of row is missing"
+    assert {key[0] for key, _ in found} == set(b"bcdehjkmnpqstuwyz"), "a kind of row is missing"
     assert len(found) < limits.STEP_WORK_MAX
     return found
 

@@ -467,7 +467,8 @@ class CrashRun:
         outcomes: dict[Txn, dict[tuple[str, Shard], bool]] = {}
         for name, sim in self.world.nodes.items():
             for shard, replica in sim.node.replicas.items() if sim.node else ():
-                for txn, end in replica.machine.transactions.ended.items():
+                table = replica.machine.transactions
+                for txn, end in (table.ended | table.early_commits).items():
                     outcomes.setdefault(txn, {})[name, shard] = end.committed
         return outcomes
 

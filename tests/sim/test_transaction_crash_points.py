@@ -30,7 +30,7 @@ def _events(point: Point) -> list[str]:
 
 
 WITHOUT_THE_LAST_VOTE = ("PrepareResponse", -1)
-DECIDED = ("ResolveRequest", 0)
+BEFORE_THE_RESOLUTION = ("ResolveRequest", 0)
 """Each is a message name and the index among the messages of that name.
 
 If the last vote is lost, all other participants have voted, so one of them must ask the anchor's next leader
@@ -65,7 +65,7 @@ def _points() -> Iterator[Point]:
         yield Point(2, (crash,), retries_at_once)
     for crash in _crashes(Point(3), (0,), (1,), (2,), (0, 1), (0, 2)):
         yield Point(3, (crash,))
-    for message in (WITHOUT_THE_LAST_VOTE, DECIDED):
+    for message in (WITHOUT_THE_LAST_VOTE, BEFORE_THE_RESOLUTION):
         base = _without_coordinator(message)
         for crash in _crashes(base, (1,), (2,), (1, 2)):
             yield replace(base, crashes=(*base.crashes, crash))

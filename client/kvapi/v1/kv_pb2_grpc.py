@@ -15,6 +15,7 @@ class KVStub(object):
     OVERLOADED (RESOURCE_EXHAUSTED) A queue is full. Nothing was written, so retry later.
     NO_SPACE (RESOURCE_EXHAUSTED)   The store or the disk is full.
     OUTCOME_UNKNOWN (UNAVAILABLE)   The write may have been applied. Retry with the same `RequestId`.
+    With the metadata `executed`, it was applied and its response is lost.
     DEADLINE_EXCEEDED               The deadline expired. A write may still be applied.
     UNAUTHENTICATED                 The client sent no valid credentials.
     PERMISSION_DENIED               The client's roles do not allow the request.
@@ -108,6 +109,7 @@ class KVServicer(object):
     OVERLOADED (RESOURCE_EXHAUSTED) A queue is full. Nothing was written, so retry later.
     NO_SPACE (RESOURCE_EXHAUSTED)   The store or the disk is full.
     OUTCOME_UNKNOWN (UNAVAILABLE)   The write may have been applied. Retry with the same `RequestId`.
+    With the metadata `executed`, it was applied and its response is lost.
     DEADLINE_EXCEEDED               The deadline expired. A write may still be applied.
     UNAUTHENTICATED                 The client sent no valid credentials.
     PERMISSION_DENIED               The client's roles do not allow the request.
@@ -315,6 +317,7 @@ class KV(object):
     OVERLOADED (RESOURCE_EXHAUSTED) A queue is full. Nothing was written, so retry later.
     NO_SPACE (RESOURCE_EXHAUSTED)   The store or the disk is full.
     OUTCOME_UNKNOWN (UNAVAILABLE)   The write may have been applied. Retry with the same `RequestId`.
+    With the metadata `executed`, it was applied and its response is lost.
     DEADLINE_EXCEEDED               The deadline expired. A write may still be applied.
     UNAUTHENTICATED                 The client sent no valid credentials.
     PERMISSION_DENIED               The client's roles do not allow the request.

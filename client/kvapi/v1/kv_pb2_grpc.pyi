@@ -46,6 +46,7 @@ class KVStub:
       OVERLOADED (RESOURCE_EXHAUSTED) A queue is full. Nothing was written, so retry later.
       NO_SPACE (RESOURCE_EXHAUSTED)   The store or the disk is full.
       OUTCOME_UNKNOWN (UNAVAILABLE)   The write may have been applied. Retry with the same `RequestId`.
+                                      With the metadata `executed`, it was applied and its response is lost.
       DEADLINE_EXCEEDED               The deadline expired. A write may still be applied.
       UNAUTHENTICATED                 The client sent no valid credentials.
       PERMISSION_DENIED               The client's roles do not allow the request.
@@ -118,6 +119,7 @@ class KVAsyncStub(KVStub):
       OVERLOADED (RESOURCE_EXHAUSTED) A queue is full. Nothing was written, so retry later.
       NO_SPACE (RESOURCE_EXHAUSTED)   The store or the disk is full.
       OUTCOME_UNKNOWN (UNAVAILABLE)   The write may have been applied. Retry with the same `RequestId`.
+                                      With the metadata `executed`, it was applied and its response is lost.
       DEADLINE_EXCEEDED               The deadline expired. A write may still be applied.
       UNAUTHENTICATED                 The client sent no valid credentials.
       PERMISSION_DENIED               The client's roles do not allow the request.
@@ -186,6 +188,7 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
       OVERLOADED (RESOURCE_EXHAUSTED) A queue is full. Nothing was written, so retry later.
       NO_SPACE (RESOURCE_EXHAUSTED)   The store or the disk is full.
       OUTCOME_UNKNOWN (UNAVAILABLE)   The write may have been applied. Retry with the same `RequestId`.
+                                      With the metadata `executed`, it was applied and its response is lost.
       DEADLINE_EXCEEDED               The deadline expired. A write may still be applied.
       UNAUTHENTICATED                 The client sent no valid credentials.
       PERMISSION_DENIED               The client's roles do not allow the request.
