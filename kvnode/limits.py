@@ -93,10 +93,10 @@ TRANSACTION_OUTCOMES_PER_SHARD_MAX = 16_384
 
 Dropping an older one advances the shard's GC threshold for transactions.
 """
-EARLY_COMMIT_DISTANCE_MAX = 256
-"""The log entries by which the anchor's vote may follow its oldest undecided one, for an early commit.
+EARLY_COMMITS_PER_SHARD_MAX = 2_048
+"""The early commits that a shard keeps, approximately. Each anchor has an equal share.
 
-A shard therefore keeps about this many early commits of each anchor at most.
+The share is the number of log entries by which the anchor's vote may follow its oldest undecided one.
 """
 EARLY_COMMIT_RESPONSE_SIZE_BYTES_MAX = 2 * 1024
 """The size of the response that each participant keeps with an early commit."""

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from kvapi.v1 import backup_pb2, backup_peer_pb2
+from kvapi.v1.two_phase_commit_pb2 import TransactionId
 from kvcommon.member_names import node_of
 from kvnode import __version__, limits
 from kvnode.backup.participant import (
@@ -130,12 +131,16 @@ class BackupCoordinator(Subsystem):
             if member.name == me or (member.uid and not self.detector.suspected(member.name))
         ]
         try:
-            leaders = await self._pause_commits(backup_id, members, request.hold_ms or HOLD_MS_DEFAULT)
+            hold_ms = request.hold_ms or HOLD_MS_DEFAULT
+            leaders, unresolved = await self._pause_commits(backup_id, members, hold_ms)
             # Release the remote nodes first, because their messages take longer.
             names = sorted(dict.fromkeys(leaders.values()), key=lambda name: name == me)
             releases = (
                 self._call(
-                    name, backup_peer_pb2.ResumeCommitsRequest(backup_id=backup_id, prefix=request.prefix)
+                    name,
+                    backup_peer_pb2.ResumeCommitsRequest(
+                        backup_id=backup_id, prefix=request.prefix, unresolved=unresolved
+                    ),
                 )
                 for name in names
             )
@@ -192,9 +197,10 @@ class BackupCoordinator(Subsystem):
 
     async def _pause_commits(
         self, backup_id: int, names: list[NodeName], hold_ms: int
-    ) -> dict[Shard, NodeName]:
-        """Ask the nodes to pause commits. Return the leader of each shard once all shards are paused."""
+    ) -> tuple[dict[Shard, NodeName], list[TransactionId]]:
+        """Pause commits in all shards. Return their leaders, and the transactions with unresolved votes."""
         leaders: dict[Shard, NodeName] = {}
+        unresolved: dict[Txn, TransactionId] = {}
         pending = dict.fromkeys(names)
         shards = range(len(self.cluster_map().shards))
         done = asyncio.Event()
@@ -206,6 +212,7 @@ class BackupCoordinator(Subsystem):
                     name, backup_peer_pb2.PauseCommitsRequest(backup_id=backup_id, hold_ms=hold_ms)
                 )
                 leaders.update({shard: name for shard in held.shards if shard in shards})
+                unresolved.update({Txn(each.start, each.id): each for each in held.unresolved})
             except KvnodeError as error:
                 errors.append(error.message)
             del pending[name]
@@ -223,7 +230,7 @@ class BackupCoordinator(Subsystem):
             raise Unavailable(
                 f"cannot back up shard {missing[0]}: {reason or 'it has no leader'}", shard=missing[0]
             )
-        return dict(leaders)
+        return dict(leaders), list(unresolved.values())
 
     async def read(self, request: backup_pb2.ReadBackupRequest) -> backup_pb2.ReadBackupResponse:
         """Return one chunk of a shard's snapshot. Raises `Unavailable` if the request may be retried."""

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from kvapi.v1 import backup_pb2, backup_peer_pb2
 from kvnode import limits
-from kvnode.backup.shard_snapshot import ShardSnapshot, append_slice, commits_of, votes_of
+from kvnode.backup.shard_snapshot import ShardSnapshot, append_slice, commits_of, name_of, votes_of
 from kvnode.errors import Corrupt, InvalidRequest, NoLeader, Unavailable
 from kvnode.protocol.raft import leader
 from kvnode.routing.proposer import Proposer
@@ -24,7 +24,7 @@ from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.timeouts import wait_for_outcome
 from kvnode.shard.replica import Replica
 from kvnode.storage.memtable import Table
-from kvnode.types import Index, NodeName, Seconds, Shard, Term
+from kvnode.types import Index, NodeName, Seconds, Shard, Term, Txn
 
 HOLD_MS_DEFAULT = 50
 HOLD_MS_MAX = 300
@@ -130,7 +130,10 @@ class BackupParticipant:
                         f"the disk of {self.me} lags behind those of its followers; retry the backup"
                     ),
                 )
-        return backup_peer_pb2.PauseCommitsResponse(shards=[replica.shard for replica in terms])
+        return backup_peer_pb2.PauseCommitsResponse(
+            shards=[replica.shard for replica in terms],
+            unresolved=[name_of(txn) for replica in terms for txn in replica.machine.transactions.prepared],
+        )
 
     def _maybe_evict(self) -> None:
         """At the limit of concurrent backups, evict the one whose client has been idle the longest."""
@@ -168,6 +171,7 @@ class BackupParticipant:
         self._check_leads(pause.terms)
         response = backup_peer_pb2.ResumeCommitsResponse()
         readers = {}
+        unresolved = {Txn(name.start, name.id) for name in request.unresolved}
         for replica in pause.terms:
             prefix = request.prefix[: limits.KEY_SIZE_BYTES_MAX + 1]
             readers[replica.shard] = _ShardReader(
@@ -175,7 +179,7 @@ class BackupParticipant:
             )
             response.applied[replica.shard] = replica.applied
             response.sequence_offset = max(response.sequence_offset, replica.machine.sequences.offset)
-            response.commits.extend(commits_of(replica.machine))
+            response.commits.extend(commits_of(replica.machine, unresolved))
             response.votes[replica.shard].votes.extend(votes_of(replica.machine))
             response.pending_eventual += replica.pending_writes.size + len(replica.machine.blocked_writes)
         response.held_us = min(int((self._clock() - pause.since) * 1e6), (1 << 32) - 1)

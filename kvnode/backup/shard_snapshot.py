@@ -28,23 +28,29 @@ SLICE_SIZE_BYTES = 64 * 1024
 """The limit on the data that is read in one event loop iteration."""
 
 
+def name_of(txn: Txn) -> TransactionId:
+    """Return the message that identifies a transaction."""
+    return TransactionId(start=txn.start, id=txn.id)
+
+
 def commit_of(txn: Txn, end: TxnOutcome) -> CommittedTransaction:
     """Return the message that describes a committed transaction."""
-    name = TransactionId(start=txn.start, id=txn.id)
-    return CommittedTransaction(transaction=name, succeeded=end.succeeded, committed_at=end.committed_at)
+    return CommittedTransaction(
+        transaction=name_of(txn), succeeded=end.succeeded, committed_at=end.committed_at
+    )
 
 
-def commits_of(state: StateMachine) -> list[CommittedTransaction]:
-    """Return the commits that this shard has applied and that another may still lack (invariant 10)."""
-    commits = state.transactions.unresolved_commits | state.transactions.early_commits
-    return [commit_of(txn, end) for txn, end in commits.items()]
+def commits_of(state: StateMachine, unresolved: set[Txn]) -> list[CommittedTransaction]:
+    """Return the commits that this shard has applied and that other shards still lack (invariant 10)."""
+    tables = (state.transactions.unresolved_commits, state.transactions.early_commits)
+    return [commit_of(txn, table[txn]) for table in tables for txn in sorted(table.keys() & unresolved)]
 
 
 def votes_of(state: StateMachine) -> list[SnapshotVote]:
     """Return the votes of this shard for transactions that it has not resolved."""
     return [
         SnapshotVote(
-            transaction=TransactionId(start=txn.start, id=txn.id),
+            transaction=name_of(txn),
             anchor=vote.command.anchor,
             participants=len(vote.command.participants),
             matched=vote.matched,

@@ -29,7 +29,7 @@ from kvnode.concurrency.contention_queue import ContentionQueue
 from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.errors import CompareFailed, CorruptRow, DeadlineExpired, KvnodeError, NotLeader, OutcomeUnknown
 from kvnode.invariant import InvariantViolated
-from kvnode.observability.stages import ADMISSION, DISK_READ, READ_INDEX, REPLY
+from kvnode.observability.stages import ADMISSION, DISK_READ, LEADER_WAIT, READ_INDEX, REPLY
 from kvnode.protocol.eventual.write import Ttl
 from kvnode.routing.forwarder import Forwarder
 from kvnode.routing.local_replicas import LocalReplicas
@@ -435,6 +435,7 @@ class Operation(Expiring):
         )
         delay = self.retries.on_failure(error, error.transient or ends_soon, now)
         if delay is not None:
+            self.context.timeline.enter(ADMISSION if ends_soon else LEADER_WAIT)
             self.wait(partial(asyncio.sleep, delay))
         return delay is not None
 

@@ -8,6 +8,7 @@ from typing import Any, Final
 from kvnode import limits
 from kvnode.codec.messages import GetRequest, GetResponse, ReadIndexRequest, ReadIndexResponse, Turn
 from kvnode.errors import KvnodeError, NotLeader, StaleShardMap
+from kvnode.observability.stages import LOCK_WAIT, SHARD_READS
 from kvnode.protocol.raft import leader
 from kvnode.routing.operation import Operation, Services
 from kvnode.routing.planner import Forward, GetReadIndex, Read, Serve, WaitForLeader, WaitForWriter
@@ -70,8 +71,18 @@ class ShardRead(Operation):
 
     def wait_for_writer(self, plan: WaitForWriter) -> None:
         """Wait until the transactions that write the keys are resolved, and then plan again."""
+        context = self.context
+        if context.traced_by is not context.timeline:  # The read is one of several, and has no stages itself.
+            context.traced_by.enter(LOCK_WAIT)
         locks = self.services.locks
-        self.wait(partial(locks.until_readable, plan.replica, plan.keys, plan.index, self.context))
+        self.wait(
+            partial(locks.until_readable, plan.replica, plan.keys, plan.index, context), self._on_readable
+        )
+
+    def _on_readable(self, _: object) -> None:
+        if self.context.traced_by is not self.context.timeline:
+            self.context.traced_by.enter(SHARD_READS)
+        self.advance()
 
     def _wait_for_session(self, replica: Replica) -> None:
         self.read.has_waited_for_session = True

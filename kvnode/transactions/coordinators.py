@@ -327,6 +327,7 @@ class Coordinate(Operation):
             request.request,
             self._owner.clock,
             partial(_decided_up_to, replica),
+            self.services.shard_map.shards,
             request.turn,
         )
         self._runner = _AttemptRunner(self._owner, attempt, self.context, self._on_attempt_ended)

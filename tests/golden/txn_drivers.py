@@ -58,6 +58,7 @@ class PureAttempt:
             parsed.request,
             world.clock,
             lambda: self._decided_up_to(parts.anchor),
+            len(world.shards),
         )
         self.machine = self._attempt.machine
         self.alive = True

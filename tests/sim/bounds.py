@@ -99,7 +99,7 @@ SMALL: Bounds = (
     Bound("DELETE_PREFIX_KEYS_MAX", (1, 3)),
     # All watches of the workloads must fit in the end, but not together with the abandoned ones.
     Bound("WATCHES_MAX", (40,)),
-    Bound("EARLY_COMMIT_DISTANCE_MAX", (0, 3)),
+    Bound("EARLY_COMMITS_PER_SHARD_MAX", (0, 12)),
     Bound("EARLY_COMMIT_RESPONSE_SIZE_BYTES_MAX", (0, 256)),
     Bound("WATCH_REQUESTS_SIZE_BYTES_MAX", (8 * KIB,)),
     Bound("WATCHES_RESERVED_PER_USER", (1, 4)),

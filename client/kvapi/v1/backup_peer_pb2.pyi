@@ -19,22 +19,26 @@ class PauseCommitsRequest(_message.Message):
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., backup_id: _Optional[int] = ..., hold_ms: _Optional[int] = ...) -> None: ...
 
 class PauseCommitsResponse(_message.Message):
-    __slots__ = ("message", "shards")
+    __slots__ = ("message", "shards", "unresolved")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
+    UNRESOLVED_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     shards: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., shards: _Optional[_Iterable[int]] = ...) -> None: ...
+    unresolved: _containers.RepeatedCompositeFieldContainer[_two_phase_commit_pb2.TransactionId]
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., shards: _Optional[_Iterable[int]] = ..., unresolved: _Optional[_Iterable[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]]] = ...) -> None: ...
 
 class ResumeCommitsRequest(_message.Message):
-    __slots__ = ("message", "backup_id", "prefix")
+    __slots__ = ("message", "backup_id", "prefix", "unresolved")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     BACKUP_ID_FIELD_NUMBER: _ClassVar[int]
     PREFIX_FIELD_NUMBER: _ClassVar[int]
+    UNRESOLVED_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     backup_id: int
     prefix: bytes
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., backup_id: _Optional[int] = ..., prefix: _Optional[bytes] = ...) -> None: ...
+    unresolved: _containers.RepeatedCompositeFieldContainer[_two_phase_commit_pb2.TransactionId]
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., backup_id: _Optional[int] = ..., prefix: _Optional[bytes] = ..., unresolved: _Optional[_Iterable[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]]] = ...) -> None: ...
 
 class CommittedTransaction(_message.Message):
     __slots__ = ("transaction", "succeeded", "committed_at")

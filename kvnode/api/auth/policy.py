@@ -125,6 +125,8 @@ def _range(caller: Principal, request: Any) -> None:
     )
     start, end = range_bounds(bounds)
     if not caller.permissions.reads_between(start, end):
+        if start.startswith((b"lock/{", b"barrier/{")):
+            raise denied(caller, f"use {quote_key(start)}; grant one of its roles `--lock` for that name")
         until = "onwards" if end is None else f"to {quote_key(end)}"
         raise denied(
             caller,

@@ -65,6 +65,7 @@ class Attempt:
         client: RequestId | None,
         clock: Callable[[], Hlc],
         decided_up_to: Callable[[], Index],
+        shards: int,
         turn: bytes = b"",
     ) -> None:
         """Create an attempt.
@@ -74,6 +75,7 @@ class Attempt:
             client: The request id, which makes the transaction execute at most once.
             clock: Returns the timestamp for the writes of an early commit.
             decided_up_to: Returns `TransactionTable.decided_up_to` of any replica of the anchor.
+            shards: The number of shards in the cluster.
             turn: The client's reservation of a contended key (`TxnRequest.turn`).
         """
         self.machine = Coordinator(txn, anchor, list(parts))
@@ -84,6 +86,7 @@ class Attempt:
         self._client = client
         self._clock = clock
         self._decided_up_to = decided_up_to
+        self._shards = shards
         self._turn = turn
         self._votes: dict[Shard, PrepareResponse] = {}
         self._response = b""
@@ -167,7 +170,7 @@ class Attempt:
         vote = self._votes[anchor].index
         decided_up_to = self._decided_up_to()
         if (
-            vote - decided_up_to > limits.EARLY_COMMIT_DISTANCE_MAX
+            vote - decided_up_to > limits.EARLY_COMMITS_PER_SHARD_MAX // self._shards
             or len(self._response) > limits.EARLY_COMMIT_RESPONSE_SIZE_BYTES_MAX
         ):
             return None

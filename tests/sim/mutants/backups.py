@@ -23,7 +23,7 @@ MUTANTS = (
         "backup-drops-prepared",
         "A backup omits a committed transaction from the shards that have not applied it yet.",
         PARTICIPANT,
-        "response.commits.extend(commits_of(replica.machine))",
+        "response.commits.extend(commits_of(replica.machine, unresolved))",
         "pass",
     ),
     _mutant(

@@ -104,16 +104,20 @@ async def test_backup_contains_an_acknowledged_transaction_without_a_decision(
 
 
 @on_simulated_cluster(shards=2)
-async def test_backup_does_not_pass_on_commits_that_no_snapshot_needs(
+async def test_leader_does_not_report_commits_that_no_snapshot_needs(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """Each shard keeps the last early commit of each anchor, so their number grows quadratically."""
     await kv.txn().then(*(Put(key, "v") for key in spread(b"k", 2, 2))).commit()
     await asyncio.sleep(1)
-    node = cluster.node("n3")
-    assert any(replica.machine.transactions.early_commits for replica in node.replicas.values())
-    begun = await backup_stub(cluster, "n3").BeginBackup(BeginBackupRequest())
-    assert node.serving.backups._running[begun.backup].commits == []
+    replicas = cluster.node("n1").replicas
+    (shard,) = (each for each, replica in replicas.items() if replica.machine.transactions.early_commits)
+    handlers = cluster.node(cluster.leader(shard).name).serving.backup_participant.handlers
+    pause = backup_peer_pb2.PauseCommitsRequest(backup_id=1, hold_ms=50)
+    paused = await handlers[type(pause)](pause)
+    resume = backup_peer_pb2.ResumeCommitsRequest(backup_id=1, unresolved=paused.unresolved)
+    resumed = await handlers[type(resume)](resume)
+    assert (shard in resumed.applied, list(resumed.commits)) == (True, [])
 
 
 @on_simulated_cluster()

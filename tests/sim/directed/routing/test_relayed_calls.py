@@ -15,8 +15,10 @@ from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode.codec.messages import RelayRequest
 from kvnode.errors import NotLeader
 from kvnode.node import Node
+from kvnode.observability.stages import LEADER_WAIT, LOCK_WAIT
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.transactions.decisions import FORGET_AFTER
+from kvnode.types import STRONG
 from tests.support.in_memory_cluster import (
     SHARDS,
     InMemoryCluster,
@@ -214,6 +216,36 @@ async def test_waiting_read_only_transaction_counts_the_results_that_it_holds(no
     node.replicas[other].raft.commits_paused = False
     await reading
     assert node.kv.admission.parked_bytes.total == 0
+
+
+@on_in_memory_cluster
+async def test_reads_of_several_shards_record_their_wait_for_a_lock(nodes: InMemoryCluster) -> None:
+    other = other_leaders_shard(nodes)
+    node = nodes.leader(other)
+    await commit_without_release(nodes, other)
+    requests = (
+        kv_pb2.TxnRequest(then=[get(key_in(nodes, 0)), get(key_in(nodes, other))]),
+        kv_pb2.RangeRequest(),
+    )
+    reading = asyncio.gather(*(serve(node.kv, request) for request in requests))
+    await asyncio.sleep(0.01)
+    node.replicas[other].raft.commits_paused = False
+    await reading
+    latency = node.core.telemetry.recorder.latency
+    assert latency["txn", STRONG, LOCK_WAIT].count == latency["range", STRONG, LOCK_WAIT].count == 1
+
+
+@on_in_memory_cluster
+async def test_delay_before_a_retry_is_recorded_as_a_wait_for_the_leader(nodes: InMemoryCluster) -> None:
+    other = other_leaders_shard(nodes)
+    proposer = nodes.leader(other).kv.services.proposer
+    proposer.serving = False
+    node = nodes.leader(0)
+    writing = asyncio.ensure_future(serve(node.kv, kv_pb2.PutRequest(key=key_in(nodes, other))))
+    await asyncio.sleep(0.05)
+    proposer.serving = True
+    await writing
+    assert node.core.telemetry.recorder.latency["put", STRONG, LEADER_WAIT].count == 1
 
 
 @on_in_memory_cluster
