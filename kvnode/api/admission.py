@@ -189,7 +189,7 @@ class Admitted(LongWait):
 
     def hold(self, size_bytes: int) -> None:
         """Count bytes that the request retains. Raise `Overloaded` if it is parked and they do not fit."""
-        if self._waits:
+        if self._waits and size_bytes > 0:
             self._count(self._size_bytes + size_bytes)
         self._size_bytes += size_bytes
 

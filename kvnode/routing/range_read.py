@@ -45,6 +45,7 @@ class RangeRead(Operation):
         self._missing = 0
         self._parts: dict[Shard, Replica | RangeResponse] = {}
         """For each shard that is ready, the local replica that may be read, or the response of a peer."""
+        self._held_bytes = 0
         self._has_rechecked_staleness = False
         self._reads = 0
         self._count = 0
@@ -95,7 +96,9 @@ class RangeRead(Operation):
     def _hold(self, found: Replica | RangeResponse) -> None:
         """Count a peer's page, which stays in memory while another shard waits for a lock."""
         if isinstance(found, RangeResponse):
-            self.context.long_wait.hold(sum([len(item.key) + len(item.value) for item in found.items]))
+            size_bytes = sum([len(item.key) + len(item.value) for item in found.items])
+            self.context.long_wait.hold(size_bytes)
+            self._held_bytes += size_bytes
 
     def _stale_shards(self) -> list[Shard]:
         """Return the shards whose replicas have exceeded the staleness bound while the others were prepared.
@@ -125,6 +128,7 @@ class RangeRead(Operation):
 
     def on_end(self, error: BaseException | None) -> None:
         """Cancel the shards that are not ready."""
+        self.context.long_wait.hold(-self._held_bytes)  # A batch outlives its ranges.
         running = self._running
         self._running = []
         for part in running:

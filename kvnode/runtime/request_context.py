@@ -41,7 +41,10 @@ class LongWait:
         self.unpark()
 
     def hold(self, size_bytes: int) -> None:
-        """Count bytes that the request retains. Raise `Overloaded` if it is parked and they do not fit."""
+        """Count bytes that the request retains. Raise `Overloaded` if it is parked and they do not fit.
+
+        A negative size counts bytes that the request has dropped.
+        """
 
     def is_room_scarce(self) -> bool:
         """Return True if a large response may not find room, so that it is worth asking before the read."""

@@ -55,9 +55,7 @@ class CollectReads(Operation):
         consistency = STRONG if self._passes else EVENTUAL
         self._passes += 1
         self._before = {shard: collected.fingerprint for shard, collected in self._found.items()}
-        self._found = {}
-        self.context.long_wait.hold(-self._found_bytes)
-        self._found_bytes = 0
+        self._drop_found()
         span = self.context.timeline.enter_with_span(SHARD_READS)
         context = self.context.untimed()
         running = [
@@ -68,6 +66,11 @@ class CollectReads(Operation):
         for read in running:
             if not self.done():
                 read.start(Callback(partial(self._on_ended, read)))
+
+    def _drop_found(self) -> None:
+        self._found = {}
+        self.context.long_wait.hold(-self._found_bytes)
+        self._found_bytes = 0
 
     def _on_ended(self, read: CollectPart, outcome: Any) -> None:
         if self._passes == 1 and isinstance(outcome, (InvalidRequest, NotANumber)):
@@ -95,6 +98,7 @@ class CollectReads(Operation):
     def on_end(self, error: BaseException | None) -> None:
         """Cancel the reads in flight."""
         self.context.timeline.enter(REPLY)
+        self._drop_found()
         running = self._running
         self._running = []
         for read in running:

@@ -30,8 +30,8 @@ MUTANTS = (
         "backup-drops-undecided",
         "A backup omits a transaction that was acknowledged after its votes and has no decision yet.",
         "kvnode.backup.coordinator",
-        "if len(own) == own[0].participants}",
-        "if False}",
+        "own[0].participants)) is not None",
+        "own[0].participants)) is not None and False",
     ),
     _mutant(
         "backup-from-deposed-leader",

@@ -154,8 +154,7 @@ MUTANTS = (
         (
             Change(
                 COLLECT,
-                "if before and all(found[other].fingerprint == before[other].fingerprint "
-                "for other in found):",
+                "if before and all(found[other].fingerprint == before[other] for other in found):",
                 "if before:",
             ),
         ),
