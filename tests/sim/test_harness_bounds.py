@@ -29,7 +29,8 @@ from tests.sim.simulation import check_weak_reads, simulate
 from tests.sim.staleness import Staleness
 from tests.sim.workload import WeakRead
 
-STUCK_SEED = "4"
+STUCK_SEEDS = ("5", "4", "1", "2", "3", "6", "7", "8")
+"""Few runs leave a lock behind, and changes of the protocol change which. The first seed last did."""
 STALE_SEED = "109"
 LATE_SEED = "5"
 """Seeds that catch the canaries in cheap runs, with few nodes and slow heartbeats."""
@@ -235,9 +236,8 @@ def test_lock_age_counts_from_when_the_leaders_reconnected() -> None:
 def test_simulation_detects_stuck_locks(monkeypatch: pytest.MonkeyPatch) -> None:
     """A canary: nodes that never push a transaction leave its locks behind in a healthy cluster."""
     monkeypatch.setattr(Pushes, "push", lambda self, shard, txn: None)
-    assert any(
-        violation.rule == "no lock is stuck" for violation in simulate(STUCK_SEED, "transactions").violations
-    )
+    runs = (simulate(seed, "transactions") for seed in STUCK_SEEDS)
+    assert any(violation.rule == "no lock is stuck" for run in runs for violation in run.violations)
 
 
 def test_simulation_detects_stale_bounded_reads(monkeypatch: pytest.MonkeyPatch) -> None:
