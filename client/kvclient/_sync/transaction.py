@@ -80,7 +80,9 @@ class OptimisticTransaction:
             raise requests.invalid("transaction", "was already entered; create a new one")
         self._state = _State.OPEN
         if self._reservation is not None:
-            for key in sorted(self._reservation.keys):
+            keys = sorted(self._reservation.keys)
+            self._release(self._reservation, [key for key in self._reservation.held if key not in keys[:1]])
+            for key in keys:
                 self._prefetched[key] = self._fetch_reserved(self._reservation, key)
         return self
 
@@ -90,16 +92,17 @@ class OptimisticTransaction:
         self._state = _State.CLOSED
         if self._reservation is not None:
             self._reservation.keys = list(self._read)
+            self._reservation.held = list(self._reserved)
         if error is None:
             self._commit()
-        # After a conflict, the next attempt keeps the reservations.
+        # After a conflict, the next attempt takes over the reservations.
         if (
             self._reservation is not None
             and self._reserved
             and isinstance(error, Exception | None)
             and not isinstance(error, Conflict)
         ):
-            self._release_reservations(self._reservation)
+            self._release(self._reservation, list(self._reserved))
 
     @overload
     def get(self, key: StrOrBytes) -> Value | None: ...
@@ -171,10 +174,10 @@ class OptimisticTransaction:
                 if left is None or left <= RESERVE_TIMEOUT_S:
                     raise
 
-    def _release_reservations(self, reservation: Reservation) -> None:
-        """Release the reservations that no commit has released."""
+    def _release(self, reservation: Reservation, keys: list[bytes]) -> None:
+        """Release the reservations of the keys. If that fails, they expire."""
         with suppress(KvError):
-            for key in self._reserved:
+            for key in keys:
                 left = self._time_left()
                 call = requests.reserved_get_call(
                     self._namespace.full_key(key), reservation.encode(None, over=True)

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from contextlib import nullcontext
+from functools import partial
 
 import pytest
 
 from kvclient import AsyncClient, AsyncOptimisticTransaction
+from kvnode.concurrency import contention_queue
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 
@@ -61,3 +64,27 @@ async def test_attempt_that_writes_nothing_releases_its_reservation(
         await kv.run_in_transaction(body)
     assert held == [False, True]
     assert not turns._held
+
+
+@on_simulated_cluster(shards=3)
+async def test_transfers_between_few_accounts_never_deadlock(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """No reservation expires here, so transactions that wait for each other would time out."""
+    rng = random.Random(1)
+    accounts = [f"account/{number}" for number in range(5)]
+
+    async def transfer(transaction: AsyncOptimisticTransaction, source: str, target: str) -> None:
+        for key, change in ((source, -1), (target, 1)):
+            account = await transaction.get(key)
+            transaction.put(key, str((int(account.value) if account else 0) + change))
+
+    async def caller() -> None:
+        for _ in range(8):
+            source, target = rng.sample(accounts, 2)
+            await kv.run_in_transaction(partial(transfer, source=source, target=target), timeout=10)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(contention_queue, "RESERVATION_TTL", 100.0)
+        await asyncio.gather(*(caller() for _ in range(12)))
+    assert sum([int(item.value) async for item in kv.range(prefix="account/")]) == 0
