@@ -16,6 +16,7 @@ from kvnode.codec.messages import Command, SessionPosition
 from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.errors import (
     DeadlineExpired,
+    KeyspaceError,
     KvnodeError,
     NoLeader,
     OutcomeUnknown,
@@ -99,7 +100,12 @@ class LocalReplicas(Subsystem):
         """Propose a command on this leader and return its result once it is applied."""
         self._check_deadline(context)
         future = self._loop.create_future()
-        index = self.proposer.propose(replica, command, future, context.timeline)
+        try:
+            index = self.proposer.propose(replica, command, future, context.timeline)
+        except KeyspaceError:  # See `Operation.propose`.
+            await self.read_barrier(replica, self.me, context)
+            self.check_hosted(replica)
+            index = self.proposer.propose(replica, command, future, context.timeline)
         try:
             result: ApplyResult = await wait_for_outcome(
                 future, context.deadline, lambda: self.write_timeout_error(replica)

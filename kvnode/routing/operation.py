@@ -27,7 +27,15 @@ from kvnode import limits
 from kvnode.codec.messages import Command, RequestId
 from kvnode.concurrency.contention_queue import ContentionQueue
 from kvnode.concurrency.lock_wait_queue import LockWaitQueue
-from kvnode.errors import CompareFailed, CorruptRow, DeadlineExpired, KvnodeError, NotLeader, OutcomeUnknown
+from kvnode.errors import (
+    CompareFailed,
+    CorruptRow,
+    DeadlineExpired,
+    KeyspaceError,
+    KvnodeError,
+    NotLeader,
+    OutcomeUnknown,
+)
 from kvnode.invariant import InvariantViolated
 from kvnode.observability.stages import ADMISSION, DISK_READ, LEADER_WAIT, READ_INDEX, REPLY
 from kvnode.protocol.eventual.write import Ttl
@@ -133,6 +141,7 @@ class Operation(Expiring):
         """True if building the response is expensive because of the request's session token."""
         self._has_prefetched = False
         self._has_looked_up = False
+        self._has_confirmed = False
 
     # ---- for the owner -------------------------------------------------------------------------------------
 
@@ -175,7 +184,16 @@ class Operation(Expiring):
     def propose(self, replica: Replica, command: Command) -> None:
         """Propose a command on this leader. The result is that of applying it."""
         self._check_deadline()
-        self._index = self.services.proposer.propose(replica, command, self, self.context.timeline)
+        services = self.services
+        try:
+            self._index = services.proposer.propose(replica, command, self, self.context.timeline)
+        except KeyspaceError:
+            if self._has_confirmed:
+                raise
+            # The refusal is final, but a new or deposed leader may see an earlier state of the keyspace.
+            self._has_confirmed = True
+            self.wait(partial(services.local.read_barrier, replica, services.local.me, self.context))
+            return
         self._expect(replica, _PROPOSAL)
 
     def accept_eventual(

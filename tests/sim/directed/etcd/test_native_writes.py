@@ -8,13 +8,16 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import etcd_pb2 as pb
+from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, Put
 from kvclient.errors import KvError
 from kvcommon.hashing import shard_of
+from kvnode.errors import KeyspaceError, KvnodeError
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.decisions import withhold_decisions
 from tests.sim.directed.etcd.caller import ALL, PREFIX, Caller, create, keyspace_on
 from tests.sim.workloads.txn import spread
+from tests.support.node_services import serve
 
 ELSEWHERE = next(key for key in spread(b"k", 2, 2) if shard_of(key, 2) != shard_of(PREFIX, 2))
 """A key in the other of two shards."""
@@ -137,3 +140,17 @@ async def test_native_deletions_leave_a_following_keyspace_alone(
         await kv.revoke_lease(copied.lease)
     assert await kv.delete_prefix(b"etcd/{other}") == 0
     assert await kv.count(prefix=PREFIX) == 1
+
+
+@on_simulated_cluster()
+async def test_isolated_leader_does_not_refuse_a_write_because_of_its_keyspace(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The other nodes may have promoted the keyspace, and clients do not retry after such a refusal."""
+    await Caller(cluster).change(create={"following": True})
+    name = cluster.leader(0).name
+    cluster.network.partition([name], [other for other in cluster.nodes if other != name])
+    with pytest.raises(KvnodeError) as caught:
+        await serve(cluster.node(name).kv, kv_pb2.PutRequest(key=PREFIX + b"k"), timeout=0.2)
+    assert not isinstance(caught.value, KeyspaceError)
+    cluster.network.heal()
