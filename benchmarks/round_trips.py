@@ -1,6 +1,6 @@
 """Count the round trips between nodes that each operation of the SDK waits for.
 
-A proxy makes a round trip between nodes so long that all other costs are small beside it, even on interpreted
+A proxy delays each round trip between nodes by 80 ms, which is far more than the CPU time of interpreted
 nodes. The client reaches the nodes without a delay, and repeats each operation without a pause. The table
 shows the latency divided by the round trip. Transactions use three keys in three shards, whose leaders are
 three different nodes unless the row says otherwise.

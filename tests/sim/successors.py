@@ -57,6 +57,15 @@ class Legacy:
     keyspace: LostKeyspace | None
 
 
+class _MemberClient(Client):
+    """A client that avoids removed nodes, whose timeouts would use up the time for the takeover."""
+
+    def move(self) -> str:
+        """Pick a random member for the next requests, and return its name."""
+        self.home = self.rng.choice([name for name, sim in self.world.nodes.items() if sim.belongs])
+        return self.home
+
+
 class Successor:
     """The workload of the lost cluster's operator and clients."""
 
@@ -202,7 +211,7 @@ class Successor:
         The invariant checker checks the new revision.
         """
         keys = [key for key in self._rows if key[:1] in b"sm" and key not in self._written]
-        writer = Client(self._world, "heir", self._rng)
+        writer = _MemberClient(self._world, "heir", self._rng)
         for key in keys:
             request = kv_pb2.PutRequest(key=key, value=b"inherited", if_revision=self._rows[key].revision)
             try:

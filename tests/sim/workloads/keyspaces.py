@@ -132,6 +132,8 @@ class KeyspaceWorkload:
     async def _drop_repeatedly(self) -> None:
         """Drop the keyspace while the faults last, and create it again."""
         sdk = self._sdk_client("dropper")
+        # If the client knew only one node, that node might be removed before the first call.
+        await sdk.reconnect(list(self._world.config.cluster.members.values()))
         cleaner = Requester(self.clients, sdk.name, sdk.rng, sdk.kv)
         is_last_round = False
         while not is_last_round:

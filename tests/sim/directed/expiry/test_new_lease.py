@@ -108,6 +108,7 @@ async def test_invalid_new_lease_is_rejected(cluster: SimulatedCluster, kv: Asyn
         assert await outcome(stub.Txn(kv_pb2.TxnRequest(**request), timeout=5)) == "INVALID_ARGUMENT", request
 
 
+@pytest.mark.interpreted
 @on_simulated_cluster(nodes=1)
 async def test_new_lease_counts_against_the_limit_of_the_shard(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
@@ -300,7 +301,7 @@ async def test_join_with_an_id_from_the_future_is_cancelled_when_the_id_becomes_
 async def test_request_id_is_stored_for_as_long_as_its_lease_exists(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Until then, the id grants no second lease, even with a later timestamp."""
+    """The request id grants no second lease while the first exists, even with a later timestamp."""
     stub = cluster.stub("n1")
     request = kv_pb2.TxnRequest(then=[put()], request=await request_id(cluster))
     lease = (await stub.Txn(request, timeout=5)).results[0].put.lease
