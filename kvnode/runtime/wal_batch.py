@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvapi.v1 import election_pb2
+from kvnode.codec.messages import ShardAppendResult
 from kvnode.protocol.raft.messages import OutgoingResponse
 from kvnode.shard.ready import DurablePosition, Reply
 from kvnode.shard.replica import Replica
@@ -76,8 +77,11 @@ class WalBatch:
         """Append the entries and eventual writes to `later`, and return a batch with the remainder.
 
         If a shard's entries are deferred, its responses must be deferred too (invariant 1). Votes are the
-        exception, because a vote promises only a term and nothing about entries.
+        exception, because a vote promises only a term and nothing about entries. So are rejections. Appends
+        that arrive while the entries wait are rejected, because the leader may need the response to tell the
+        shard what is committed, and only that can free the WAL (invariant 31).
         """
+        was_waiting = dict.fromkeys(_shard_of(record) for record in later.records)
         immediate = WalBatch()
         for record in self.records:
             (later if _is_large(record) else immediate).records.append(record)
@@ -90,12 +94,20 @@ class WalBatch:
                 )
         waiting = dict.fromkeys(_shard_of(record) for record in later.records)
         for answer in self.answers:
-            is_vote = isinstance(answer.message, election_pb2.RequestVoteResponse)
-            (immediate if is_vote or answer.message.shard not in waiting else later).answers.append(answer)
+            if isinstance(answer.message, ShardAppendResult) and answer.message.shard in was_waiting:
+                answer.reject_for_space()
+            must_wait = answer.message.shard in waiting and _acknowledges_records(answer.message)
+            (later if must_wait else immediate).answers.append(answer)
         for record, waiter in self.waiters:
             (later if _is_large(record) else immediate).waiters.append((record, waiter))
         later.accepted.extend(self.accepted)
         return immediate
+
+
+def _acknowledges_records(message: object) -> bool:
+    if isinstance(message, ShardAppendResult):
+        return message.success
+    return not isinstance(message, election_pb2.RequestVoteResponse)
 
 
 def _is_large(record: Record) -> bool:

@@ -303,9 +303,15 @@ class Replica:
 
         Reject it during a snapshot installation, or if it has entries and the disk is full.
         """
-        if self.installing or (self.raft.disk_full and append.entries and append.term >= self.raft.term):
+        if self.installing:
             result = ShardAppendResult(shard=self.shard, term=self.raft.term, out_of_space=True)
             self.raft.out_answers.append(OutgoingResponse(token, result))
+            return
+        if self.raft.disk_full and append.entries:
+            # The replica must still learn what is committed. Only applied entries can leave a full WAL.
+            del append.entries[:]
+            self.raft.on_append(sender, append, token, now)
+            self.raft.out_answers[-1].reject_for_space()
             return
         is_shortened = self._shorten(append)
         self.raft.on_append(sender, append, token, now)

@@ -331,14 +331,19 @@ class Wal:
             if size_bytes <= room - (self._reserve_size_bytes if bulky else start_bytes):
                 return
             is_only_segment = self.allowance_bytes is not None and len(self._segments) == 1
-            if not (is_only_segment or (self._is_starting and self._segments)):
+            if is_only_segment or (self._is_starting and self._segments):
+                # The active segment can never be deleted. Rolling over to a small segment lets the next flush
+                # free the current one, or lets the node start.
+                self._roll(size_bytes)
+            elif self.pinned_by and not bulky:
+                # No flush frees the WAL until a shard hears from its leader, and the node can answer the
+                # leader only after this batch. The allowance must not prevent that (invariant 31).
+                self._roll(size_bytes, obeys_quota=True)
+            else:
                 raise OutOfSpace(
                     f"no space for the next WAL segment of {self._segment_size_bytes} bytes; "
                     "nothing was written"
                 )
-            # The active segment can never be deleted. Rolling over to a small segment lets the next flush
-            # free the current one, or lets the node start.
-            self._roll(size_bytes)
         elif size_bytes > room:
             self._roll(size_bytes)
 
@@ -353,14 +358,14 @@ class Wal:
         self._spare_size_bytes = max(self._spare_size_bytes, self._segment_size_bytes)
         return True
 
-    def _roll(self, size_bytes: int) -> None:
+    def _roll(self, size_bytes: int, obeys_quota: bool = False) -> None:
         """Turn the spare file into the new active segment, with room for a frame of `size_bytes`."""
         parts = [b""]
         kept_bytes = records.encode_into(parts, self._hard_states.values())
         kept_bytes += records.encode_into(parts, self._node_records.values())
         kept_bytes += _SEGMENT.size
         needed_bytes = frame.frame_size(kept_bytes) + size_bytes + self._reserve_size_bytes
-        self._disk.preallocate(SPARE_NAME, needed_bytes, self.allowance_bytes is not None)
+        self._disk.preallocate(SPARE_NAME, needed_bytes, self.allowance_bytes is not None and not obeys_quota)
         self._spare_size_bytes = max(self._spare_size_bytes, needed_bytes)
         segment = _Segment(self.active_segment + 1, self._spare_size_bytes)
         parts[0] = _SEGMENT.pack(self.format_version, 0, 0, segment.number, segment.size_bytes)

@@ -228,7 +228,7 @@ MUTANTS = (
         (
             Change(
                 "kvnode.runtime.wal_batch",
-                "(immediate if is_vote or answer.message.shard not in waiting else later).answers",
+                "(later if must_wait else immediate).answers",
                 "immediate.answers",
             ),
         ),

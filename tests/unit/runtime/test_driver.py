@@ -254,7 +254,7 @@ async def test_full_disk_defers_entries_but_persists_votes(harness: Harness) -> 
             hard_state=HardState(4, "b", 0),
             durable=DurablePosition(1, 1, 4, ()),
             answers=(
-                OutgoingResponse(append, ShardAppendResult(shard=0)),
+                OutgoingResponse(append, ShardAppendResult(shard=0, success=True)),
                 OutgoingResponse(vote, election_pb2.RequestVoteResponse(shard=0)),
                 OutgoingResponse(other, ShardAppendResult(shard=5)),
             ),
@@ -267,11 +267,11 @@ async def test_full_disk_defers_entries_but_persists_votes(harness: Harness) -> 
     await harness.written()
     assert (append.done(), vote.done(), other.done()) == (False, True, True)
     assert harness.replica.durable == [DurablePosition(0, 0, 4, ())]
-    await harness.turn(ready(answers=(OutgoingResponse(later, ShardAppendResult(shard=0)),)))
-    assert not later.done()
+    await harness.turn(ready(answers=(OutgoingResponse(later, ShardAppendResult(shard=0, success=True)),)))
+    assert (later.result().success, later.result().out_of_space) == (False, True)
     harness.driver._retry()
     await harness.written()
-    assert (append.done(), later.done()) == (True, True)
+    assert append.result().success
     assert harness.replica.durable[1:] == [DurablePosition(1, 1, 0, ())]
     harness.driver.set_out_of_space(False)
     assert harness.replica.full == [True, False]

@@ -176,6 +176,25 @@ def test_full_wal_rejects_entries_but_accepts_hard_states(machine: Machine) -> N
     assert machine.recovered()[1][-10:] == entries(1000, 10)
 
 
+def test_pinned_wal_accepts_hard_states_beyond_its_allowance(machine: Machine) -> None:
+    """The shard that prevents truncation needs a durable term to get its commit index or a snapshot."""
+    log, _ = machine.recovered()
+    log.allowance_bytes = 0
+
+    def fill() -> None:
+        for i in range(1, 2000):
+            log.write(entries(i, 1))
+
+    with pytest.raises(OutOfSpace):
+        fill()
+    assert log.truncate({}, 1000) == 0
+    for term in range(100):
+        log.write([HardStateRecord(1, term, "n2", 0)])
+    with pytest.raises(OutOfSpace):
+        log.write(entries(1000, 1))
+    assert machine.recovered()[1][-1] == HardStateRecord(1, 99, "n2", 0)
+
+
 def test_wal_first_started_on_full_disk_accepts_writes_once_there_is_space(machine: Machine) -> None:
     machine.limit(SEGMENT_SIZE_BYTES // 2)
     log, found = machine.recovered()

@@ -12,7 +12,7 @@ from kvclient import AsyncClient
 from kvcommon.hashing import shard_of
 from kvnode.runtime.space import SETTLE_TIME
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
-from tests.sim.directed.space.test_full_store import MIB, SMALL, VALUE, empty, limit
+from tests.sim.directed.space.test_full_store import MIB, SMALL, VALUE, empty, eventually, limit
 from tests.sim.directed.space.test_pending_writes import assert_reserve_is_left
 
 
@@ -224,3 +224,27 @@ async def test_new_leader_of_small_disks_accepts_writes_before_its_followers_hav
     await cluster.transfer(0, "n2")
     is_done = True
     await writer
+
+
+@on_simulated_cluster(shards=1)
+async def test_follower_without_wal_space_learns_from_a_new_leader_what_is_committed(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """Entries that are not known to be committed fill the WAL. Only applying them lets a flush free it."""
+    follower = cluster.node("n3")
+    cluster.node("n1").replicas[0].raft.commits_paused = True
+    cluster.node("n2").storage.flusher._entries_retained = 10_000  # A snapshot would hide the fault.
+    cluster.nodes["n3"].limit_disk(4 * MIB)
+    puts = []
+    for _ in range(16):
+        puts.append(asyncio.create_task(kv.put("key", bytes(MIB // 4), timeout=120)))
+        await asyncio.sleep(0.005)
+    await cluster.until(lambda: follower.storage.driver.writing_blocked)
+    await limit(cluster, 7 * MIB, "n3")
+    assert follower.storage.driver.writing_blocked
+    cluster.nodes["n1"].kill("the test")
+    await cluster.until(lambda: cluster.node("n2").replicas[0].raft.leader != "n1")
+    cluster.nodes["n1"].start()
+    await asyncio.gather(*puts, return_exceptions=True)
+    await eventually(lambda: kv.delete("key"))
+    await cluster.until(lambda: follower.replicas[0].applied == cluster.node("n2").replicas[0].applied)
