@@ -72,6 +72,8 @@ LAST_ATTEMPT: Final[Seconds] = 0.1
 _PROPOSAL: Final = 1
 _EVENTUAL_WRITE: Final = 2
 _READ_INDEX: Final = 3
+_CONFIRMATION: Final = 4
+"""A read index that confirms the leadership before a keyspace's state refuses a proposal."""
 
 
 class Services:
@@ -191,8 +193,8 @@ class Operation(Expiring):
             if self._has_confirmed:
                 raise
             # The refusal is final, but a new or deposed leader may see an earlier state of the keyspace.
-            self._has_confirmed = True
-            self.wait(partial(services.local.read_barrier, replica, services.local.me, self.context))
+            self.get_read_index(replica, services.local.me)
+            self._awaited = _CONFIRMATION
             return
         self._expect(replica, _PROPOSAL)
 
@@ -383,6 +385,12 @@ class Operation(Expiring):
         """Continue with a replica's reply."""
         replica = self._replica
         assert replica is not None
+        if self._awaited == _CONFIRMATION:
+            self.context.timeline.enter(ADMISSION)
+            self._stop_expecting()
+            self._has_confirmed = True
+            self.resume(None, None)
+            return
         if self._awaited == _READ_INDEX:
             self.context.timeline.enter(REPLY)
         elif self._awaited == _EVENTUAL_WRITE:
@@ -410,7 +418,7 @@ class Operation(Expiring):
         replica = self._replica
         assert replica is not None
         local = self.services.local
-        is_read = self._awaited == _READ_INDEX
+        is_read = self._awaited in (_READ_INDEX, _CONFIRMATION)
         self.fail(local.read_timeout_error(replica) if is_read else local.write_timeout_error(replica))
 
     # ---- internals -----------------------------------------------------------------------------------------

@@ -30,7 +30,13 @@ MUTANTS = (
         "write-times-out-like-a-read",
         "A write that is still in the log at its deadline gets the definite error of a read.",
         ("transactions", "dates", "leases"),
-        (Change("kvnode.routing.operation", "is_read = self._awaited == _READ_INDEX", "is_read = True"),),
+        (
+            Change(
+                "kvnode.routing.operation",
+                "is_read = self._awaited in (_READ_INDEX, _CONFIRMATION)",
+                "is_read = True",
+            ),
+        ),
     ),
     Mutant(
         "batch-in-order-of-completion",

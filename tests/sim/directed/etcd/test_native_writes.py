@@ -154,3 +154,20 @@ async def test_isolated_leader_does_not_refuse_a_write_because_of_its_keyspace(
         await serve(cluster.node(name).kv, kv_pb2.PutRequest(key=PREFIX + b"k"), timeout=0.2)
     assert not isinstance(caught.value, KeyspaceError)
     cluster.network.heal()
+
+
+@on_simulated_cluster()
+async def test_write_is_retried_if_the_leader_steps_down_before_it_confirms_a_refusal(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The client receives the next leader's answer, not the error of the failed confirmation."""
+    await Caller(cluster).change(create={"following": True})
+    name = cluster.leader(0).name
+    node = cluster.node(name)
+    cluster.network.partition([name], [other for other in cluster.nodes if other != name])
+    writing = asyncio.ensure_future(serve(node.kv, kv_pb2.PutRequest(key=PREFIX + b"k"), timeout=30))
+    while node.replicas[0].is_leader:
+        await asyncio.sleep(0.01)
+    cluster.network.heal()
+    with pytest.raises(KeyspaceError):
+        await writing
