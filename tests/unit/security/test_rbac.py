@@ -205,3 +205,10 @@ def test_reader_may_reserve_only_keys_that_it_may_write(key: bytes, keeps_reserv
     request = GetRequest(key=key, turn=Turn(transaction=bytes(16), wait=True))
     OPERATIONS["get"](caller, request)
     assert (request.turn is not None) == keeps_reservation
+
+
+@pytest.mark.parametrize("prefix", [b"lock/{job}/", b"barrier/{job}/"])
+def test_error_for_a_forbidden_lock_names_the_option_that_grants_it(prefix: bytes) -> None:
+    caller = Principal("user", "alice", Permissions(read=(b"own/",), write=(b"own/",)), "")
+    with pytest.raises(PermissionDenied, match=r"job.*grant one of its roles `--lock`"):
+        OPERATIONS["range"](caller, RangeRequest(prefix=prefix))

@@ -17,6 +17,7 @@ from kvnode.errors import NotLeader
 from kvnode.node import Node
 from kvnode.observability.stages import LEADER_WAIT, LOCK_WAIT
 from kvnode.protocol.two_phase_commit.locks import Locks
+from kvnode.routing.planner import Forward, Read
 from kvnode.transactions.decisions import FORGET_AFTER
 from kvnode.types import STRONG
 from tests.support.in_memory_cluster import (
@@ -337,3 +338,28 @@ async def test_follower_refuses_a_relayed_read_index_at_once(nodes: InMemoryClus
     sender.peers.relay.call(name_of(follower), "ReadIndex", b"", began + 5, outcome.set_result)
     assert isinstance(await outcome, NotLeader)
     assert nodes.loop.time() - began < 0.1
+
+
+@pytest.mark.interpreted
+@on_in_memory_cluster
+async def test_waiting_range_counts_the_pages_of_other_nodes(nodes: InMemoryCluster) -> None:
+    """The node forwards the read of shard 0, as if it had no replica of that shard."""
+    other = other_leaders_shard(nodes)
+    node = nodes.leader(other)
+    await commit_without_release(nodes, other, bytes(100_000))
+    planner = node.kv.services.planner
+    plan_read = planner.plan_read
+
+    def forward_first_shard(read: Read, may_forward: bool) -> object:
+        return Forward(name_of(nodes.leader(0))) if read.shard == 0 else plan_read(read, may_forward)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(planner, "plan_read", forward_first_shard)
+        reading = asyncio.ensure_future(
+            serve(node.kv, kv_pb2.RangeRequest(consistency=kv_pb2.CONSISTENCY_STRONG))
+        )
+        await asyncio.sleep(0.01)
+    assert 90_000 < node.kv.admission.parked_bytes.total < 110_000
+    node.replicas[other].raft.commits_paused = False
+    await reading
+    assert node.kv.admission.parked_bytes.total == 0
