@@ -170,6 +170,12 @@ class ContentionQueue:
             if shard in (None, queue.shard):
                 self._grant_next(queue, key)
 
+    def release_key(self, key: bytes, transaction: bytes) -> None:
+        """Release the key's reservation if the transaction has it."""
+        queue = self._queues.get(key)
+        if queue is not None and queue.holder == transaction:
+            self._grant_next(queue, key)
+
     def _grant(self, queue: _KeyQueue, key: bytes, transaction: bytes) -> None:
         queue.holder = transaction
         queue.began = self._loop.time()

@@ -138,7 +138,7 @@ class Get(ShardRead):
         contention = self.services.contention
         request = self._request
         if turn.over:
-            contention.release(turn.transaction)
+            contention.release_key(request.key, turn.transaction)
             served = self.services.responses.served(replica, STRONG, request.session)
             self.finish(GetResponse(served=served).encode())
         elif contention.applies_to(request.key, turn):

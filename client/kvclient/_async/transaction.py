@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import copy
 import enum
+import math
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -17,6 +18,7 @@ from typing import Any, TypeVar, overload
 
 from kvclient import _requests as requests
 from kvclient._async.txn import AsyncTxn
+from kvclient._backend import async_ as _backend
 from kvclient._decoding import value_from
 from kvclient._lease_requests import LeaseHandle, keep_ttl_of
 from kvclient._namespace import Namespace
@@ -66,6 +68,8 @@ class AsyncOptimisticTransaction:
         """The keys that were read in advance, because the previous attempt had read them."""
         self._reserved: dict[bytes, None] = {}
         """The keys for which other transactions wait until this one has ended."""
+        self._queueing = _backend.Semaphore(1)
+        """Held by the `get` that waits for a reservation."""
         self._state = _State.NEW
         self._read: dict[bytes, Value | None] = {}
         self._requested: set[bytes] = set()
@@ -152,8 +156,15 @@ class AsyncOptimisticTransaction:
             call = requests.reserved_get_call(self._namespace.full_key(key), self._reservation.encode(left))
             return value_from(await self._execute(call, left), key)
         except Conflict:  # Other transactions are queued for the key.
-            if not self._reserved:
-                return await self._fetch_reserved(self._reservation, key)
+            # A concurrent `get` may be waiting in a queue. If this attempt ended first, that reservation
+            # would be granted after the next attempt has tried to release it.
+            await self._queueing.acquire(math.inf)
+            try:
+                if not self._reserved:
+                    self._check_open()
+                    return await self._fetch_reserved(self._reservation, key)
+            finally:
+                self._queueing.release()
             # Waiting while holding a reservation could deadlock. The next attempt reserves in key order.
             self._read.setdefault(key, None)
             raise

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import copy
 import enum
+import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -17,6 +18,7 @@ from types import TracebackType
 from typing import Any, TypeVar, overload
 
 from kvclient import _requests as requests
+from kvclient._backend import sync as _backend
 from kvclient._decoding import value_from
 from kvclient._lease_requests import LeaseHandle, keep_ttl_of
 from kvclient._namespace import Namespace
@@ -67,6 +69,8 @@ class OptimisticTransaction:
         """The keys that were read in advance, because the previous attempt had read them."""
         self._reserved: dict[bytes, None] = {}
         """The keys for which other transactions wait until this one has ended."""
+        self._queueing = _backend.Semaphore(1)
+        """Held by the `get` that waits for a reservation."""
         self._state = _State.NEW
         self._read: dict[bytes, Value | None] = {}
         self._requested: set[bytes] = set()
@@ -151,8 +155,15 @@ class OptimisticTransaction:
             call = requests.reserved_get_call(self._namespace.full_key(key), self._reservation.encode(left))
             return value_from(self._execute(call, left), key)
         except Conflict:  # Other transactions are queued for the key.
-            if not self._reserved:
-                return self._fetch_reserved(self._reservation, key)
+            # A concurrent `get` may be waiting in a queue. If this attempt ended first, that reservation
+            # would be granted after the next attempt has tried to release it.
+            self._queueing.acquire(math.inf)
+            try:
+                if not self._reserved:
+                    self._check_open()
+                    return self._fetch_reserved(self._reservation, key)
+            finally:
+                self._queueing.release()
             # Waiting while holding a reservation could deadlock. The next attempt reserves in key order.
             self._read.setdefault(key, None)
             raise

@@ -173,3 +173,13 @@ async def test_cancelled_waiters_do_not_block_the_queue(harness: TwoPhaseHarness
     harness.contention.release(A)
     leaving.cancel()
     assert await completed(waiting) == [True]
+
+
+@simulated
+async def test_release_of_one_key_keeps_the_other_reservations(harness: TwoPhaseHarness) -> None:
+    """A transaction's next attempt releases its later keys, and must not lose its first one."""
+    await read(harness, A)
+    for turn in (kv_pb2.Turn(transaction=A, wait=True), kv_pb2.Turn(transaction=A, over=True)):
+        request = kv_pb2.GetRequest(key=harness.key(1), consistency=STRONG, turn=turn)
+        await harness.serve(request, harness.context())
+    assert [key for _, key, _, _ in harness.contention.queues()] == [harness.key(0)]

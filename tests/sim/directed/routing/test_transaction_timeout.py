@@ -66,15 +66,18 @@ async def test_attempt_that_writes_nothing_releases_its_reservation(
     assert not turns._held
 
 
+@pytest.mark.parametrize("reads_concurrently", [False, True])
 @on_simulated_cluster(shards=3)
 async def test_transfers_between_few_accounts_never_deadlock(
-    cluster: SimulatedCluster, kv: AsyncClient
+    cluster: SimulatedCluster, kv: AsyncClient, reads_concurrently: bool
 ) -> None:
     """No reservation expires here, so transactions that wait for each other would time out."""
     rng = random.Random(1)
     accounts = [f"account/{number}" for number in range(5)]
 
     async def transfer(transaction: AsyncOptimisticTransaction, source: str, target: str) -> None:
+        if reads_concurrently:
+            await asyncio.gather(transaction.get(source), transaction.get(target))
         for key, change in ((source, -1), (target, 1)):
             account = await transaction.get(key)
             transaction.put(key, str((int(account.value) if account else 0) + change))
