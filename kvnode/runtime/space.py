@@ -250,6 +250,8 @@ class Space:
         growth_bytes += unapplied_bytes + self._copied_bytes() + self.usage.inactive_bytes
         store_bytes = max(self.usage.file_bytes, self.used_bytes + growth_bytes)
         self._log.allowance_bytes = self.capacity.directory_bytes - store_bytes
+        least_store_bytes = max(self.usage.file_bytes, self.used_bytes + reserve_bytes // 2)
+        self._log.pinned_allowance_bytes = self.capacity.directory_bytes - least_store_bytes
         is_stuck = self._driver.out_of_space or now < self._stuck_until
         for replica in replicas:
             replica.raft.on_disk_full(
@@ -430,6 +432,10 @@ class Space:
         return self.is_full or self._driver.time() > self._stuck_since[peer] + STUCK_TIME
 
     # ---- entries from other leaders (`shard.space_budget.Room`) --------------------------------------------
+
+    def blocks_wal(self, shard: Shard) -> bool:
+        """Return True if the WAL is full, and cannot be truncated because this shard applies nothing."""
+        return self._driver.out_of_space and self.is_log_pinned and shard in self._log.pinned_by
 
     def entries_to_take(self, shard: Shard, entries: list[LogEntry], committed: int) -> int:
         """Return how many of a leader's new entries fit. The first `committed` are already committed.

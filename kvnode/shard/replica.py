@@ -308,10 +308,7 @@ class Replica:
             self.raft.out_answers.append(OutgoingResponse(token, result))
             return
         if self.raft.disk_full and append.entries:
-            # The replica must still learn what is committed. Only applied entries can leave a full WAL.
-            del append.entries[:]
-            self.raft.on_append(sender, append, token, now)
-            self.raft.out_answers[-1].reject_for_space()
+            self._reject_for_space(sender, append, token, now)
             return
         is_shortened = self._shorten(append)
         self.raft.on_append(sender, append, token, now)
@@ -325,6 +322,20 @@ class Replica:
             # repair may need a majority that includes it.
             result = self.raft.out_answers[-1].message
             result.wants_snapshot = result.success and append.commit > result.index
+
+    def _reject_for_space(self, sender: NodeName, append: ShardAppend, token: object, now: Seconds) -> None:
+        """Reject the entries, but take the commit index. Only applied entries can leave a full WAL.
+
+        If that does not help, for example because the log ends in entries of a deposed leader, ask for a
+        snapshot.
+        """
+        del append.entries[:]
+        self.raft.on_append(sender, append, token, now)
+        response = self.raft.out_answers[-1]
+        is_stalled = self.applied >= self.raft.applicable and append.commit > self.raft.commit
+        if response.message.success and is_stalled and self.room is not None:
+            response.message.wants_snapshot = self.room.blocks_wal(self.shard)
+        response.reject_for_space()
 
     def _shorten(self, append: ShardAppend) -> bool:
         """Remove the new entries for which the node has no space. Return True if there were any."""

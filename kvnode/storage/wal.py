@@ -34,7 +34,14 @@ from kvnode.invariant import invariant
 from kvnode.storage import data_format, frame, records
 from kvnode.storage.disk import Disk, OutOfSpace, release_retained
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, NodeRecord, Record
-from kvnode.storage.wal_index import BLOCK_SIZE_BYTES, Block, ShardIndex, retained_name, segment_name
+from kvnode.storage.wal_index import (
+    BLOCK_SIZE_BYTES,
+    SNAPSHOT_MARK,
+    Block,
+    ShardIndex,
+    retained_name,
+    segment_name,
+)
 from kvnode.types import Index, Shard
 
 SEGMENT_SIZE_BYTES_DEFAULT: Final = 64 * 1024 * 1024
@@ -79,6 +86,8 @@ class Wal:
         """The format version for the headers of new segments, which follows the cluster version."""
         self.allowance_bytes: int | None = None
         """The WAL's own space limit, which replaces the quota, or None. Two segments are always allowed."""
+        self.pinned_allowance_bytes = 0
+        """The larger limit for the records that a shard needs in order to stop preventing truncation."""
         self._segment_size_bytes = frame.frame_size(segment_size_bytes - frame.HEADER_SIZE_BYTES - 1)
         self._reserve_size_bytes = max(_RESERVE_SIZE_BYTES_MIN, self._segment_size_bytes // 16)
         self._segments: dict[int, _Segment] = {}
@@ -331,21 +340,33 @@ class Wal:
             if size_bytes <= room - (self._reserve_size_bytes if bulky else start_bytes):
                 return
             is_only_segment = self.allowance_bytes is not None and len(self._segments) == 1
-            if is_only_segment or (self._is_starting and self._segments):
-                # The active segment can never be deleted. Rolling over to a small segment lets the next flush
-                # free the current one, or lets the node start.
-                self._roll(size_bytes)
-            elif self.pinned_by and not bulky:
-                # No flush frees the WAL until a shard hears from its leader, and the node can answer the
-                # leader only after this batch. The allowance must not prevent that (invariant 31).
-                self._roll(size_bytes, obeys_quota=True)
-            else:
+            may_unpin = self._may_exceed_allowance(size_bytes, batch, bulky)
+            if not (is_only_segment or (self._is_starting and self._segments) or may_unpin):
                 raise OutOfSpace(
                     f"no space for the next WAL segment of {self._segment_size_bytes} bytes; "
                     "nothing was written"
                 )
+            # The active segment can never be deleted. Rolling over to a small segment lets the next flush
+            # free the current one, or lets the node start.
+            self._roll(size_bytes)
         elif size_bytes > room:
             self._roll(size_bytes)
+
+    def _may_exceed_allowance(self, size_bytes: int, batch: Sequence[Record], bulky: bool) -> bool:
+        """Return True if a shard that prevents truncation may need the batch to catch up (invariant 31).
+
+        No flush frees the WAL before then. The shard can answer its leader only after the hard states and
+        node records, and it can install a snapshot only after the marker.
+        """
+        is_needed = not bulky or any(
+            isinstance(record, EntryRecord)
+            and record.kind == SNAPSHOT_MARK
+            and record.shard in self.pinned_by
+            for record in batch
+        )
+        total_bytes = size_bytes + sum(segment.size_bytes for segment in self._segments.values())
+        fits = total_bytes + self._reserve_size_bytes <= self.pinned_allowance_bytes
+        return bool(self.pinned_by) and is_needed and fits
 
     def reserve_spare(self) -> bool:
         """Preallocate the next segment if there is space. Return True if it is preallocated."""
@@ -358,14 +379,14 @@ class Wal:
         self._spare_size_bytes = max(self._spare_size_bytes, self._segment_size_bytes)
         return True
 
-    def _roll(self, size_bytes: int, obeys_quota: bool = False) -> None:
+    def _roll(self, size_bytes: int) -> None:
         """Turn the spare file into the new active segment, with room for a frame of `size_bytes`."""
         parts = [b""]
         kept_bytes = records.encode_into(parts, self._hard_states.values())
         kept_bytes += records.encode_into(parts, self._node_records.values())
         kept_bytes += _SEGMENT.size
         needed_bytes = frame.frame_size(kept_bytes) + size_bytes + self._reserve_size_bytes
-        self._disk.preallocate(SPARE_NAME, needed_bytes, self.allowance_bytes is not None and not obeys_quota)
+        self._disk.preallocate(SPARE_NAME, needed_bytes, self.allowance_bytes is not None)
         self._spare_size_bytes = max(self._spare_size_bytes, needed_bytes)
         segment = _Segment(self.active_segment + 1, self._spare_size_bytes)
         parts[0] = _SEGMENT.pack(self.format_version, 0, 0, segment.number, segment.size_bytes)

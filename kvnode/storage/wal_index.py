@@ -25,7 +25,7 @@ from kvnode.types import Entry, Index, Shard, Term
 
 BLOCK_SIZE_BYTES: Final = 1024 * 1024
 """A block takes no further frame once it has this size."""
-_SNAPSHOT_MARK: Final = 0
+SNAPSHOT_MARK: Final = 0
 """The kind of an entry record that discards the shard's log. See `runtime.wal_replay.SNAPSHOT_MARK`."""
 
 
@@ -92,7 +92,7 @@ class ShardIndex:
     def add(self, record: EntryRecord, block: Block) -> None:
         """Index a durable record. It replaces the entries from its index on, and a gap restarts the log."""
         index = record.index
-        is_mark = record.kind == _SNAPSHOT_MARK
+        is_mark = record.kind == SNAPSHOT_MARK
         is_next = index == self.last_index + 1 and record.term == self._last_term
         if is_mark or not is_next or block is not self._open_block:
             checkpoints = self._checkpoints
@@ -163,7 +163,7 @@ def read_block(disk: Disk, block: Block, spans: list[Span]) -> list[list[Entry]]
         payload = offset + frame.HEADER_SIZE_BYTES
         end = payload + header.payload_size_bytes if header.kind == frame.BATCH else payload
         for record in records.decode_all(data, payload, end):
-            if isinstance(record, EntryRecord) and record.kind != _SNAPSHOT_MARK and record.shard in by_shard:
+            if isinstance(record, EntryRecord) and record.kind != SNAPSHOT_MARK and record.shard in by_shard:
                 by_shard[record.shard].append(record)
         offset += header.frame_size_bytes
     return [_entries_of(span, by_shard[span.shard], name) for span in spans]

@@ -28,5 +28,4 @@ class OutgoingResponse:
         if result.success:
             result.success = False
             result.index = 0
-            result.wants_snapshot = False
             result.out_of_space = True

@@ -188,10 +188,19 @@ def test_pinned_wal_accepts_hard_states_beyond_its_allowance(machine: Machine) -
     with pytest.raises(OutOfSpace):
         fill()
     assert log.truncate({}, 1000) == 0
+    log.pinned_allowance_bytes = 100 * SEGMENT_SIZE_BYTES
     for term in range(100):
         log.write([HardStateRecord(1, term, "n2", 0)])
     with pytest.raises(OutOfSpace):
         log.write(entries(1000, 1))
+
+    def vote() -> None:
+        for _ in range(100):
+            log.write([HardStateRecord(1, 99, "n2", 0)])
+
+    log.pinned_allowance_bytes = 0
+    with pytest.raises(OutOfSpace):
+        vote()
     assert machine.recovered()[1][-1] == HardStateRecord(1, 99, "n2", 0)
 
 

@@ -10,6 +10,7 @@ import pytest
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient
 from kvcommon.hashing import shard_of
+from kvnode.protocol.raft import leader
 from kvnode.runtime.space import SETTLE_TIME
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.space.test_full_store import MIB, SMALL, VALUE, empty, eventually, limit
@@ -248,3 +249,29 @@ async def test_follower_without_wal_space_learns_from_a_new_leader_what_is_commi
     await asyncio.gather(*puts, return_exceptions=True)
     await eventually(lambda: kv.delete("key"))
     await cluster.until(lambda: follower.replicas[0].applied == cluster.node("n2").replicas[0].applied)
+
+
+@pytest.mark.parametrize("entries_retained", [0, 10_000])
+@on_simulated_cluster(shards=1)
+async def test_deposed_leader_whose_wal_is_full_of_uncommitted_entries_catches_up(
+    cluster: SimulatedCluster, kv: AsyncClient, entries_retained: int
+) -> None:
+    """The entries conflict with the new leader's, and reach beyond the snapshot that replaces them."""
+    await kv.put("key", bytes(MIB // 16))
+    await limit(cluster, 7 * MIB, "n1")
+    node = cluster.node("n1")
+    raft = node.replicas[0].raft
+    data = raft.log.entry(raft.log.last_index).data
+    cluster.network.partition(["n1"], ["n2", "n3"])
+    while not node.storage.driver.writing_blocked:
+        leader.propose(raft, [data])
+        node.storage.driver.wake(0)
+        await asyncio.sleep(0.005)
+    await asyncio.sleep(5)
+    await eventually(lambda: kv.put("key", "new"))
+    for name in ("n2", "n3"):
+        cluster.node(name).storage.flusher._entries_retained = entries_retained
+        await cluster.node(name).storage.flusher.flush()
+    cluster.network.heal()
+    await cluster.until(lambda: not node.storage.driver.out_of_space)
+    await cluster.until(lambda: node.replicas[0].applied == cluster.node("n2").replicas[0].applied)
