@@ -65,7 +65,7 @@ MUTANTS = (
         "A range that takes several slices shows the writes that were applied between them.",
         VIEW,
         "if self._seen == current:",
-        "if self._seen == current or hasattr(self, 'was_current'):\n            self.was_current = True",
+        "if self._seen == current or hasattr(self, 'was_current'):\n            setattr(self, 'was_current', True)",
     ),
     _mutant(
         "etcd-range-skips-read-index",
