@@ -171,6 +171,8 @@ class Snapshots:
             logger.info("snapshot started", shard=shard, to=to, reason=reason)
         try:
             self._abort_if_blocking_others(to)
+            if progress is not None and replica.flushed <= progress.applied < replica.applied:
+                await self.flusher.flush()  # The follower already has the state of the last flush.
             with ExitStack() as stack:
                 async with self.flusher.lock:
                     # The lock excludes flushes, so the rows and their log position are from one transaction.

@@ -332,7 +332,7 @@ class Replica:
         del append.entries[:]
         self.raft.on_append(sender, append, token, now)
         response = self.raft.out_answers[-1]
-        is_stalled = self.applied >= self.raft.applicable and append.commit > self.raft.commit
+        is_stalled = self.flushed >= self.raft.applicable and append.commit > self.raft.commit
         if response.message.success and is_stalled and self.room is not None:
             response.message.wants_snapshot = self.room.blocks_wal(self.shard)
         response.reject_for_space()

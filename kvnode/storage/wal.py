@@ -356,12 +356,12 @@ class Wal:
         """Return True if a shard that prevents truncation may need the batch to catch up (invariant 31).
 
         No flush frees the WAL before then. The shard can answer its leader only after the hard states and
-        node records, and it can install a snapshot only after the marker.
+        node records. A snapshot's marker, or an entry that conflicts, replaces the entries in the way.
         """
         is_needed = not bulky or any(
             isinstance(record, EntryRecord)
-            and record.kind == SNAPSHOT_MARK
             and record.shard in self.pinned_by
+            and (record.kind == SNAPSHOT_MARK or record.index <= self.index_of(record.shard).last_index)
             for record in batch
         )
         total_bytes = size_bytes + sum(segment.size_bytes for segment in self._segments.values())

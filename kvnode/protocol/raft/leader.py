@@ -359,9 +359,10 @@ def on_snapshot_done(r: Raft, peer: NodeName, index: Index, success: bool, now: 
         progress.match = max(progress.match, index)
     progress.probe(progress.match + 1)
     if success:
-        r.append_wanted[peer] = None
         maybe_commit(r, now)
-    else:
+    if success and index > progress.applied:
+        r.append_wanted[peer] = None
+    else:  # A follower that has gained nothing would ask for another snapshot at once.
         _probe_later(r, progress, now + r.settings.probe_retry)
 
 

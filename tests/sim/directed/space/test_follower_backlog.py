@@ -251,10 +251,10 @@ async def test_follower_without_wal_space_learns_from_a_new_leader_what_is_commi
     await cluster.until(lambda: follower.replicas[0].applied == cluster.node("n2").replicas[0].applied)
 
 
-@pytest.mark.parametrize("entries_retained", [0, 10_000])
+@pytest.mark.parametrize("is_log_compacted", [False, True])
 @on_simulated_cluster(shards=1)
 async def test_deposed_leader_whose_wal_is_full_of_uncommitted_entries_catches_up(
-    cluster: SimulatedCluster, kv: AsyncClient, entries_retained: int
+    cluster: SimulatedCluster, kv: AsyncClient, is_log_compacted: bool
 ) -> None:
     """The entries conflict with the new leader's, and reach beyond the snapshot that replaces them."""
     await kv.put("key", bytes(MIB // 16))
@@ -262,6 +262,11 @@ async def test_deposed_leader_whose_wal_is_full_of_uncommitted_entries_catches_u
     node = cluster.node("n1")
     raft = node.replicas[0].raft
     data = raft.log.entry(raft.log.last_index).data
+    for name in ("n2", "n3"):
+        flusher = cluster.node(name).storage.flusher
+        flusher._entries_retained = 0 if is_log_compacted else 10_000
+        flusher.interval = 3600
+        await flusher.flush()
     cluster.network.partition(["n1"], ["n2", "n3"])
     while not node.storage.driver.writing_blocked:
         leader.propose(raft, [data])
@@ -270,8 +275,10 @@ async def test_deposed_leader_whose_wal_is_full_of_uncommitted_entries_catches_u
     await asyncio.sleep(5)
     await eventually(lambda: kv.put("key", "new"))
     for name in ("n2", "n3"):
-        cluster.node(name).storage.flusher._entries_retained = entries_retained
-        await cluster.node(name).storage.flusher.flush()
+        if is_log_compacted:
+            await cluster.node(name).storage.flusher.flush()
     cluster.network.heal()
     await cluster.until(lambda: not node.storage.driver.out_of_space)
     await cluster.until(lambda: node.replicas[0].applied == cluster.node("n2").replicas[0].applied)
+    await asyncio.sleep(1)
+    assert sum(cluster.node(name).peers.snapshots.sent for name in ("n2", "n3")) == 1
