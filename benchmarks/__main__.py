@@ -19,6 +19,7 @@ BENCHMARKS = {
     "django-cache": "Django's cache on kvnode compared with Valkey",
     "engines": "the store compared with other layouts and storage engines",
     "etcd-api": "etcd's API on kvnode compared with etcd",
+    "etcd-migration": "the pause of a migration from etcd",
     "expensive": "a search for the valid requests that take the most time and memory",
     "failover": "the outage of strong writes after a leader is killed",
     "generator": "the CPU time of the load generator of kvctl bench",

@@ -138,6 +138,7 @@ def build_cluster_service(node: Node, authenticator: Authenticator, metrics: Met
             snapshot_progress=node.peers.snapshots.progress,
             split_restore=node.membership.split_restore,
             authenticator=authenticator,
+            etcd_ports={name: _etcd_port_status(node, name) for name in node.config.etcd.listen},
         ),
         shards=_shard_admin(node),
         members=MembersAdmin(
@@ -193,6 +194,15 @@ def build_etcd_backend(node: Node, authenticator: Authenticator, keyspace: str, 
         watches=node.serving.watches,
         shards=_shard_admin(node),
         authenticator=authenticator,
+    )
+
+
+def _etcd_port_status(node: Node, keyspace: str) -> cluster_pb2.EtcdPortStatus:
+    settings = node.config.etcd
+    return cluster_pb2.EtcdPortStatus(
+        address=node.config.etcd_address(keyspace),
+        access=settings.access_to(keyspace) if keyspace in settings.cert_file else "",
+        requires_certificate=keyspace in settings.client_ca_file,
     )
 
 

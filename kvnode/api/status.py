@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from kvapi.v1 import cluster_pb2
@@ -49,6 +49,7 @@ class StatusHandlers:
     snapshot_progress: SnapshotProgress
     split_restore: SplitRestoreDetector
     authenticator: Authenticator
+    etcd_ports: Mapping[str, cluster_pb2.EtcdPortStatus]
 
     async def compact(self, request: cluster_pb2.CompactRequest) -> cluster_pb2.CompactResponse:
         """Start a compaction of the store, unless one is running."""
@@ -72,6 +73,8 @@ class StatusHandlers:
             node=self.own_member(),
             unreachable_peers=self._unreachable_peers(),
             broken_links=self.detector.reachability.broken_peers(self.loop.time()),
+            etcd_ports=self.etcd_ports,
+            accepts_anonymous=tls is None or self.authenticator.settings.tls_mode != "require",
             version=__version__,
             compiled=is_compiled(),
             uptime_ms=int((self.loop.time() - self.started_at) * 1000),

@@ -1,14 +1,15 @@
-"""Tests `kvctl etcd follow` and `kvctl etcd promote` with a real etcd as the source."""
+"""Tests the migration from a real etcd, and the way back."""
 
 from __future__ import annotations
 
+import os
 import random
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -16,8 +17,9 @@ import grpc
 import pytest
 
 from kvapi.v1.keyspaces_pb2 import KEYSPACE_STATE_FOLLOWING
-from kvctl.migration import follower
-from kvctl.migration.source import Source
+from kvctl.migration import check, follower, promotion
+from kvctl.migration.etcd_cluster import EtcdAccess, EtcdCluster
+from kvctl.migration.lease_keeper import LeaseKeeper
 from kvctl.playground.cluster import Playground, free_base_port
 from kvctl.remote.admin import Admin
 from kvctl.remote.keyspaces import KeyspaceClient
@@ -25,7 +27,7 @@ from tests.support import harness
 from tests.support.cluster import start_cluster
 from tests.support.etcd import EtcdClient, etcd_program, start_etcd
 from tests.support.kvctl_runner import Result, Run, run
-from tests.support.programs import program
+from tests.support.migration import documented_blocks, run_block
 
 __all__ = ["run"]
 
@@ -74,6 +76,29 @@ def kvnode(target: Playground) -> Iterator[EtcdClient]:
 def migrate(run: Run, target: Playground, keyspace: KeyspaceClient, source: str) -> Run:
     """Provide a function that runs a command of the migration from `source`."""
     return lambda *words: run("etcd", *words, "default", "--from", source, "-e", target.endpoints[0])
+
+
+@pytest.fixture
+def on_cut_off(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[], object]], None]:
+    """Provide a function that sets what happens when kvctl has the applications cut off."""
+    return lambda action: monkeypatch.setattr("kvctl.commands.etcd._cut_off", lambda *_: action)
+
+
+def register(server: EtcdClient, lease: int, ttl_s: int) -> None:
+    server.call("LeaseGrant", ID=lease, TTL=ttl_s)
+    server.call("Put", key=b"service/%d" % lease, lease=lease)
+
+
+def ttls_of(server: EtcdClient) -> dict[int, int]:
+    leases = server.call("LeaseLeases").leases
+    return {lease.ID: server.call("LeaseTimeToLive", ID=lease.ID).grantedTTL for lease in leases}
+
+
+def let_time_pass(target: Playground, seconds: float) -> None:
+    """Wait until a native key with this TTL has expired."""
+    with harness.connect_sync(target) as client:
+        client.put("timer", "", ttl=seconds)
+        harness.until(lambda: client.get("timer") is None)
 
 
 def succeeds(result: Result) -> None:
@@ -136,20 +161,29 @@ def test_clients_continue_with_their_revisions_and_leases_after_a_migration_unde
     kvnode: EtcdClient,
     keyspace: KeyspaceClient,
     target: Playground,
+    on_cut_off: Any,
 ) -> None:
-    """The first `follow` is killed, and the second one still runs during the promotion."""
+    """The first `follow` is killed. The second one and the writes continue during the comparison."""
     follow = [sys.executable, "-m", "kvctl", "etcd", "follow", "default", "--from", f"http://{source}"]
     follow += ["-e", target.endpoints[0]]
     with writing(etcd), harness.running(*follow):
         copied = harness.until(lambda: revision_of(keyspace) > 1 and revision_of(keyspace))
         harness.until(lambda: revision_of(keyspace) > copied + 30)
-    with harness.running(*follow) as second:
-        with writing(etcd):
-            killed_at = revision_of(keyspace)
-            harness.until(lambda: revision_of(keyspace) > killed_at + 100)
-            with pytest.raises(grpc.RpcError):
-                kvnode.call("Put", key=b"early")
-        unused = etcd.call("LeaseGrant", TTL=700).ID
+    unused = 77
+
+    def cut_off() -> None:
+        compared = revision_of(keyspace)
+        harness.until(lambda: revision_of(keyspace) > compared + 30)
+        application.close()
+        etcd.call("LeaseGrant", ID=unused, TTL=700)
+
+    with harness.running(*follow) as second, ExitStack() as application:
+        application.enter_context(writing(etcd))
+        killed_at = revision_of(keyspace)
+        harness.until(lambda: revision_of(keyspace) > killed_at + 100)
+        with pytest.raises(grpc.RpcError):
+            kvnode.call("Put", key=b"early")
+        on_cut_off(cut_off)
         succeeds(migrate("promote"))
         assert second.wait(harness.CONVERGENCE_TIMEOUT_S) == 0
 
@@ -157,14 +191,7 @@ def test_clients_continue_with_their_revisions_and_leases_after_a_migration_unde
     last = theirs.header.revision
     assert (ours.header.revision, ours.kvs) == (last, theirs.kvs)
     assert any(item.lease for item in ours.kvs)
-    ttls = [
-        {
-            lease.ID: server.call("LeaseTimeToLive", ID=lease.ID).grantedTTL
-            for lease in server.call("LeaseLeases").leases
-        }
-        for server in (etcd, kvnode)
-    ]
-    assert ttls[0] == ttls[1]
+    assert ttls_of(kvnode) == ttls_of(etcd)
     assert kvnode.call("Put", key=b"new", lease=unused).header.revision == last + 1
     *resumed, new = events_between(kvnode, copied + 1, last + 1)
     assert (resumed, new.kv.key) == (events_between(etcd, copied + 1, last), b"new")
@@ -178,7 +205,7 @@ def test_revision_that_spans_several_requests_is_resumed_in_the_middle(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(follower, "BATCH_ITEMS_MAX", 3)
-    monkeypatch.setattr("kvctl.migration.source.READ_AHEAD_SIZE_BYTES", 1)
+    monkeypatch.setattr("kvctl.migration.etcd_cluster.READ_AHEAD_SIZE_BYTES", 1)
     succeeds(migrate("follow", "--once"))
     etcd.call("Txn", success=[{"request_put": {"key": b"%d" % number}} for number in range(10)])
     etcd.call("DeleteRange", key=b"1", range_end=b"9")
@@ -197,7 +224,7 @@ def test_interrupted_initial_copy_starts_again(
     keyspace: KeyspaceClient,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("kvctl.migration.source.PAGE_KEYS", 7)
+    monkeypatch.setattr("kvctl.migration.etcd_cluster.PAGE_KEYS", 7)
     assert "run kvctl etcd follow default first" in migrate("promote").err
     keyspace.change(create={"following": True})
     keyspace.change(copy={"keys": [{"key": b"deleted since", "mod_revision": 2, "create_revision": 2}]})
@@ -214,8 +241,8 @@ def test_promote_refuses_a_source_that_changes_or_differs(
 ) -> None:
     succeeds(migrate("follow", "--once"))
     with monkeypatch.context() as patch:
-        # The list of leases is the last thing that `promote` reads.
-        patch.setattr("kvctl.migration.source.Source.leases", lambda _: etcd.call("Put", key=b"late") and [])
+        # The number of keys is the last thing that `promote` reads before the revision.
+        patch.setattr(EtcdCluster, "count", lambda *_: etcd.call("Put", key=b"late") and 0)
         assert "etcd is still changing" in migrate("promote").err
     (event,) = events_between(etcd, 2, 2)
     event.kv.value = b"other"
@@ -225,33 +252,119 @@ def test_promote_refuses_a_source_that_changes_or_differs(
     assert keyspace.status().info.state == KEYSPACE_STATE_FOLLOWING
 
 
-@pytest.mark.parametrize("change", ["end of the lease", "delete"])
-def test_promote_accepts_only_the_end_of_a_lease_during_its_comparison(
-    migrate: Run, etcd: EtcdClient, kvnode: EtcdClient, monkeypatch: pytest.MonkeyPatch, change: str
+def test_leases_outlast_a_promotion_that_is_longer_than_their_ttl(
+    migrate: Run, etcd: EtcdClient, kvnode: EtcdClient, target: Playground, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The comparison begins after `follow` has copied the change, as another process would."""
+    def compare_slowly(*arguments: Any) -> bytes | None:
+        let_time_pass(target, 6)
+        return compare(*arguments)
+
+    compare = promotion.first_difference
+    monkeypatch.setattr(promotion, "first_difference", compare_slowly)
+    monkeypatch.setattr("kvctl.migration.lease_keeper.ROUND_LEASES_MAX", 4)
     succeeds(migrate("follow", "--once"))
+    for lease in range(1, 11):
+        register(etcd, lease, 5)
+    result = migrate("promote", "-o", "json")
+    succeeds(result)
+    assert (result.json["keys"], result.json["warnings"]) == (10, [])
+    assert ttls_of(kvnode) == dict.fromkeys(range(1, 11), 5)
+
+
+def test_promote_refuses_once_if_a_lease_expires_after_the_cut_off(
+    migrate: Run, etcd: EtcdClient, on_cut_off: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def cut_off() -> None:
+        register(etcd, 7, 4)
+        keepers[0].ttls_s()
+        harness.until(lambda: not ttls_of(etcd))
+
+    keepers: list[LeaseKeeper] = []
+    monkeypatch.setattr(LeaseKeeper, "_run", lambda keeper: keepers.append(keeper))  # The renewals stall.
+    succeeds(migrate("follow", "--once"))
+    on_cut_off(cut_off)
+    refused = migrate("promote")
+    assert (refused.code, "expired" in refused.err) == (6, True)
+    on_cut_off(None)
+    again = migrate("promote", "-o", "json")
+    assert again.code == 0
+    assert "service/7" in again.json["warnings"][0]
+
+
+def test_promote_warns_about_a_lease_that_has_ended_before_the_initial_copy(
+    migrate: Run, etcd: EtcdClient
+) -> None:
+    for _ in range(5):
+        etcd.call("Put", key=b"other")
+    register(etcd, 7, 600)
+    etcd.call("Compact", revision=5)
+    etcd.call("LeaseRevoke", ID=7)
+    assert "service/7" in migrate("promote", "--copy").err
+
+
+def test_follower_grants_a_lease_again_that_another_process_has_revoked(
+    source: str, etcd: EtcdClient, keyspace: KeyspaceClient
+) -> None:
+    with EtcdCluster(source, EtcdAccess(), harness.REQUEST_TIMEOUT_S) as cluster:
+        one, other = (follower.Follower(cluster, keyspace, print, print) for _ in range(2))
+        one.follow(once=True)
+        register(etcd, 7, 600)
+        one.set_leases({7: 600})
+        other.set_leases({})
+        assert one.follow(once=True).info.keys == 1
+
+
+def test_application_may_revoke_its_lease_while_it_is_cut_off(
+    migrate: Run, etcd: EtcdClient, kvnode: EtcdClient, on_cut_off: Any
+) -> None:
     for lease in (7, 8):
-        etcd.call("LeaseGrant", ID=lease, TTL=600)
-        etcd.call("Put", key=b"%d" % lease, lease=lease)
-    pages = Source.pages
+        register(etcd, lease, 600)
+    succeeds(migrate("follow", "--once"))
+    on_cut_off(lambda: etcd.call("LeaseRevoke", ID=7))
+    assert migrate("promote", "-o", "json").json["warnings"] == []
+    assert ttls_of(kvnode) == {8: 600}
 
-    def pages_after_a_change(source: Source, revision: int) -> Any:
-        if change == "delete":
-            etcd.call("DeleteRange", key=b"7")
-        else:
-            etcd.call("LeaseRevoke", ID=7)
+
+def test_keyspace_opens_only_after_a_successful_or_confirmed_cut_off(
+    migrate: Run, keyspace: KeyspaceClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    succeeds(migrate("follow", "--once"))
+    failed = migrate("promote", "--cut-off", "exit 3")
+    assert (failed.code, "exited with code 3" in failed.err) == (6, True)
+    keyboard, terminal = os.openpty()
+    with open(keyboard, "wb", buffering=0) as keys, open(terminal) as stdin:
+        monkeypatch.setattr(sys, "stdin", stdin)
+        keys.write(b"\x04")  # Ctrl-D ends the input.
+        assert migrate("promote").code == 2
+        assert keyspace.status().info.state == KEYSPACE_STATE_FOLLOWING
+        keys.write(b"\n")
+        confirmed = migrate("promote")
+    assert (confirmed.code, "press Enter" in confirmed.err) == (0, True)
+
+
+def test_promote_reports_a_write_that_etcd_takes_while_the_keyspace_opens(
+    migrate: Run, etcd: EtcdClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    succeeds(migrate("follow", "--once"))
+    monkeypatch.setattr(promotion.Promotion, "_check_complete", lambda *_: etcd.call("Put", key=b"late"))
+    result = migrate("promote", "-o", "json")
+    assert (result.code, "still writes" in result.json["warnings"][0]) == (5, True)
+
+
+def test_comparison_is_repeated_if_another_process_moves_on_from_the_initial_copy(
+    migrate: Run, etcd: EtcdClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def compare_after_a_change(*arguments: Any) -> bytes | None:
+        monkeypatch.setattr(promotion, "first_difference", compare)
+        etcd.call("Put", key=b"b")
         succeeds(migrate("follow", "--once"))
-        return pages(source, revision)
+        return compare(*arguments)
 
-    monkeypatch.setattr(Source, "pages", pages_after_a_change)
-    result = migrate("promote")
-    if change == "delete":
-        assert "etcd is still changing" in result.err
-    else:
-        succeeds(result)
-        assert kvnode.call("Range", **EVERYTHING).kvs == etcd.call("Range", **EVERYTHING).kvs
-        assert [lease.ID for lease in kvnode.call("LeaseLeases").leases] == [8]
+    etcd.call("Put", key=b"a")
+    succeeds(migrate("follow", "--once"))
+    compare = promotion.first_difference
+    monkeypatch.setattr(promotion, "first_difference", compare_after_a_change)
+    assert migrate("promote", "--cut-off", "true", "-o", "json").json["keys"] == 2
 
 
 @pytest.mark.parametrize("compacted", [3, 4])
@@ -274,47 +387,144 @@ def test_lease_expires_only_after_the_promotion(
     keyspace.change(create={"following": True})
     keyspace.change(importing=True, lease_grant={"ID": 7, "TTL": 2})
     keyspace.change(copy={"keys": [{"key": b"a", "mod_revision": 2, "lease": 7}], "revision": 2})
-    with harness.connect_sync(target) as client:
-        client.put("timer", "", ttl=2.5)
-        harness.until(lambda: client.get("timer") is None)
+    let_time_pass(target, 2.5)
     assert keyspace.status().info.keys == 1
     keyspace.change(copy={"promote": True})
     assert events_between(kvnode, 3, 3)[0].prev_kv.key == b"a"
 
 
-def test_source_with_tls_and_a_password(
-    run: Run, target: Playground, keyspace: KeyspaceClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_check_lists_what_would_not_work_and_follow_refuses_the_errors(
+    run: Run, migrate: Run, target: Playground, keyspace: KeyspaceClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    certificate = str(tmp_path / "tls.crt")
-    key = str(tmp_path / "tls.key")
-    request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /O=test -addext"
-    subprocess.run(
-        [
-            program("openssl"),
-            *request.split(),
-            "subjectAltName=IP:127.0.0.1",
-            "-out",
-            certificate,
-            "-keyout",
-            key,
-        ],
-        check=True,
+    assert migrate("check").code == 0
+    with (
+        start_etcd("--max-txn-ops=20000", "--max-request-bytes=12000000") as address,
+        EtcdClient(address) as etcd,
+    ):
+        common = ["--from", address, "-e", target.endpoints[0]]
+
+        def findings(name: str, exit_code: int) -> list[tuple[str, str]]:
+            result = run("etcd", "check", name, *common, "-o", "json")
+            assert result.code == exit_code, result
+            return [
+                (each["level"], each["subject"])
+                for each in result.json["findings"]
+                if each["level"] != "note"
+            ]
+
+        limits = [("warning", "limit")] * 2
+        assert findings("default", 3) == limits
+        etcd.call("Put", key=b"k" * 4_090)
+        etcd.call("Put", key=b"large", value=bytes(11_000_000))
+        assert findings("default", 6) == [("error", "size")] * 2 + limits
+        assert "2 errors and 2 warnings" in run("etcd", "check", "default", *common).out
+        refused = run("etcd", "follow", "default", *common)
+        assert (refused.code, "too long" in refused.err, keyspace.find()) == (6, True, None)
+
+        etcd.call("DeleteRange", **EVERYTHING)
+        register(etcd, 7, 600)
+        etcd.call("Alarm", action="ACTIVATE", memberID=1, alarm="CORRUPT")
+        assert "corrupt" in run("etcd", "follow", "default", *common).err
+        etcd.call("Alarm", action="DEACTIVATE", memberID=1, alarm="CORRUPT")
+        monkeypatch.setattr(check, "LEASES_MAX", 0)
+        monkeypatch.setattr(check, "KEY_OVERHEAD_BYTES", 1 << 60)
+        assert findings("other", 6) == [("error", "port"), ("error", "leases"), ("error", "space"), *limits]
+
+
+def test_documented_migration_from_a_snapshot_file(
+    etcd: EtcdClient,
+    source: str,
+    kvnode: EtcdClient,
+    keyspace: KeyspaceClient,
+    target: Playground,
+    tmp_path: Path,
+) -> None:
+    register(etcd, 7, 60)
+    etcd.call("Put", key=b"a", value=b"1")
+    save = [etcd_program("etcdctl"), "--endpoints", source, "snapshot", "save", tmp_path / "snapshot.db"]
+    subprocess.run(save, check=True)
+    port = free_base_port(2)
+    (block,) = documented_blocks(
+        "Migrate from a snapshot file", {"k8s": "default", "22379": port, "22380": port + 1}
     )
-    files = [f"--cert-file={certificate}", f"--key-file={key}", f"--trusted-ca-file={certificate}"]
-    secure = f"127.0.0.1:{free_base_port(1)}"
-    with start_etcd(*files, "--bcrypt-cost=4", tls_address=secure) as plain:
-        for words in ("put a 1", "user add root:secret", "user grant-role root root", "auth enable"):
-            subprocess.run([etcd_program("etcdctl"), "--endpoints", plain, *words.split()], check=True)
-        common = ["default", "-e", target.endpoints[0], "--from", f"https://127.0.0.1:1,https://{secure}"]
-        common += ["--from-cacert", certificate]
-        assert run("etcd", "follow", "--once", *common).code == 4
-        common += ["--from-cert", certificate, "--from-key", key, "--from-user", "root"]
-        monkeypatch.setenv("ETCDCTL_PASSWORD", "wrong")
-        assert "authentication failed" in run("etcd", "follow", "--once", *common).err
-        monkeypatch.setenv("ETCDCTL_PASSWORD", "secret")
-        succeeds(run("etcd", "follow", "--once", *common))
-        subprocess.run(
-            [etcd_program("etcdctl"), "--endpoints", plain, "--user=root", "put", "b", "2"], check=True
-        )
-        succeeds(run("etcd", "promote", *common))
-    assert keyspace.status().info.keys == 2
+    run_block(block, tmp_path, target)
+    assert kvnode.call("Range", **EVERYTHING).kvs == etcd.call("Range", **EVERYTHING).kvs
+    assert ttls_of(kvnode) == {7: 60}
+
+
+@pytest.fixture
+def copy_back(run: Run, target: Playground, keyspace: KeyspaceClient) -> Run:
+    """Create the keyspace, and provide a function that copies it to the etcd at an address."""
+    keyspace.change(create={})
+    return lambda to, *words: run(
+        "etcd", "copy-back", "default", "--to", to, "-e", target.endpoints[0], *words
+    )
+
+
+@contextmanager
+def bumped_etcd(source: str, directory: Path, target: Playground) -> Iterator[str]:
+    """Run an etcd that was restored from a snapshot of `source` as the documentation says."""
+    (block,) = documented_blocks("Go back to etcd", {"etcdctl": f"etcdctl --endpoints {source}"})
+    run_block(block, directory, target)
+    with start_etcd(f"--data-dir={directory}/new.etcd") as address:
+        yield address
+
+
+def test_way_back_keeps_keys_leases_and_the_order_of_locks_and_revisions_do_not_fall(
+    copy_back: Run,
+    source: str,
+    etcd: EtcdClient,
+    kvnode: EtcdClient,
+    target: Playground,
+    tmp_path: Path,
+    on_cut_off: Any,
+) -> None:
+    def cut_off() -> None:
+        for lease in (9, 7, 8):
+            register(kvnode, lease, 5)
+        kvnode.call("LeaseGrant", ID=10, TTL=600)
+        let_time_pass(target, 6)
+
+    register(etcd, 7, 900)
+    etcd.call("Put", key=b"deleted since")
+    for part in range(3):
+        kvnode.call("Txn", success=[{"request_put": {"key": b"%d/%d" % (part, n)}} for n in range(100)])
+        kvnode.call("Put", key=b"large%d" % part, value=bytes(1_400_000))
+    with bumped_etcd(source, tmp_path, target) as address, EtcdClient(address) as new:
+        assert "--replace" in copy_back(address).err
+        on_cut_off(cut_off)
+        succeeds(copy_back(address, "--replace"))
+        assert ttls_of(new) == {7: 5, 8: 5, 9: 5, 10: 600}
+        before, after = (server.call("Range", **EVERYTHING) for server in (kvnode, new))
+        assert [(kv.key, kv.value, kv.lease) for kv in after.kvs] == [
+            (kv.key, kv.value, kv.lease) for kv in before.kvs
+        ]
+        assert min(kv.create_revision for kv in after.kvs) > before.header.revision
+        created = {kv.lease: kv.create_revision for kv in after.kvs}
+        assert created[9] < created[7] < created[8]
+        with new.stream("Watch") as watch:
+            watch.send(create_request={**EVERYTHING, "start_revision": before.header.revision + 1})
+            assert watch.receive().compact_revision or watch.receive().compact_revision
+
+
+def test_way_back_refuses_low_revisions_and_a_keyspace_that_changes(
+    copy_back: Run,
+    source: str,
+    etcd: EtcdClient,
+    kvnode: EtcdClient,
+    target: Playground,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    kvnode.call("Put", key=b"a")
+    with bumped_etcd(source, tmp_path, target) as address:
+        with monkeypatch.context() as patch:
+            patch.setattr(
+                "kvctl.migration.copy_back.first_difference", lambda *_: kvnode.call("Put", key=b"b") and None
+            )
+            assert "still changing" in copy_back(address).err
+        assert copy_back(address, "--replace", "-o", "json").json["keys"] == 2
+    for _ in range(5):  # In the end, etcd's revision is higher, but it is not compacted.
+        refused = copy_back(source, "--replace")
+        assert (refused.code, "--bump-revision" in refused.err) == (6, True)
+        etcd.call("Put", key=b"kept")

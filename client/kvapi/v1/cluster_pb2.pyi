@@ -167,8 +167,18 @@ class ShardStatus(_message.Message):
     lag: _containers.ScalarMap[str, int]
     def __init__(self, shard: _Optional[int] = ..., role: _Optional[_Union[_kv_pb2.Role, str]] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ..., last_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., flushed_index: _Optional[int] = ..., first_index: _Optional[int] = ..., state_hash: _Optional[int] = ..., pending_eventual: _Optional[int] = ..., superseded: _Optional[int] = ..., keys: _Optional[int] = ..., lag: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
+class EtcdPortStatus(_message.Message):
+    __slots__ = ("address", "access", "requires_certificate")
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    ACCESS_FIELD_NUMBER: _ClassVar[int]
+    REQUIRES_CERTIFICATE_FIELD_NUMBER: _ClassVar[int]
+    address: str
+    access: str
+    requires_certificate: bool
+    def __init__(self, address: _Optional[str] = ..., access: _Optional[str] = ..., requires_certificate: bool = ...) -> None: ...
+
 class StatusResponse(_message.Message):
-    __slots__ = ("node", "unreachable_peers", "broken_links", "version", "uptime_ms", "shards", "log_size_bytes", "store_size_bytes", "free_bytes", "memory_bytes", "out_of_space", "transport", "certificate_expires_s", "damaged_shards", "restoring", "split_restore", "certificate_warning", "certificate_critical", "store_used_bytes", "store_limit_bytes", "store_full", "compaction", "compiled", "snapshots")
+    __slots__ = ("node", "unreachable_peers", "broken_links", "etcd_ports", "accepts_anonymous", "version", "uptime_ms", "shards", "log_size_bytes", "store_size_bytes", "free_bytes", "memory_bytes", "out_of_space", "transport", "certificate_expires_s", "damaged_shards", "restoring", "split_restore", "certificate_warning", "certificate_critical", "store_used_bytes", "store_limit_bytes", "store_full", "compaction", "compiled", "snapshots")
     class UnreachablePeersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -176,9 +186,18 @@ class StatusResponse(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class EtcdPortsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: EtcdPortStatus
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[_Union[EtcdPortStatus, _Mapping]] = ...) -> None: ...
     NODE_FIELD_NUMBER: _ClassVar[int]
     UNREACHABLE_PEERS_FIELD_NUMBER: _ClassVar[int]
     BROKEN_LINKS_FIELD_NUMBER: _ClassVar[int]
+    ETCD_PORTS_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTS_ANONYMOUS_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     UPTIME_MS_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
@@ -203,6 +222,8 @@ class StatusResponse(_message.Message):
     node: Member
     unreachable_peers: _containers.ScalarMap[str, str]
     broken_links: _containers.RepeatedScalarFieldContainer[str]
+    etcd_ports: _containers.MessageMap[str, EtcdPortStatus]
+    accepts_anonymous: bool
     version: str
     uptime_ms: int
     shards: _containers.RepeatedCompositeFieldContainer[ShardStatus]
@@ -224,7 +245,7 @@ class StatusResponse(_message.Message):
     compaction: CompactionStatus
     compiled: bool
     snapshots: _containers.RepeatedCompositeFieldContainer[SnapshotStatus]
-    def __init__(self, node: _Optional[_Union[Member, _Mapping]] = ..., unreachable_peers: _Optional[_Mapping[str, str]] = ..., broken_links: _Optional[_Iterable[str]] = ..., version: _Optional[str] = ..., uptime_ms: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., log_size_bytes: _Optional[int] = ..., store_size_bytes: _Optional[int] = ..., free_bytes: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., out_of_space: bool = ..., transport: _Optional[str] = ..., certificate_expires_s: _Optional[int] = ..., damaged_shards: _Optional[_Iterable[int]] = ..., restoring: bool = ..., split_restore: _Optional[str] = ..., certificate_warning: _Optional[str] = ..., certificate_critical: bool = ..., store_used_bytes: _Optional[int] = ..., store_limit_bytes: _Optional[int] = ..., store_full: bool = ..., compaction: _Optional[_Union[CompactionStatus, _Mapping]] = ..., compiled: bool = ..., snapshots: _Optional[_Iterable[_Union[SnapshotStatus, _Mapping]]] = ...) -> None: ...
+    def __init__(self, node: _Optional[_Union[Member, _Mapping]] = ..., unreachable_peers: _Optional[_Mapping[str, str]] = ..., broken_links: _Optional[_Iterable[str]] = ..., etcd_ports: _Optional[_Mapping[str, EtcdPortStatus]] = ..., accepts_anonymous: bool = ..., version: _Optional[str] = ..., uptime_ms: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., log_size_bytes: _Optional[int] = ..., store_size_bytes: _Optional[int] = ..., free_bytes: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., out_of_space: bool = ..., transport: _Optional[str] = ..., certificate_expires_s: _Optional[int] = ..., damaged_shards: _Optional[_Iterable[int]] = ..., restoring: bool = ..., split_restore: _Optional[str] = ..., certificate_warning: _Optional[str] = ..., certificate_critical: bool = ..., store_used_bytes: _Optional[int] = ..., store_limit_bytes: _Optional[int] = ..., store_full: bool = ..., compaction: _Optional[_Union[CompactionStatus, _Mapping]] = ..., compiled: bool = ..., snapshots: _Optional[_Iterable[_Union[SnapshotStatus, _Mapping]]] = ...) -> None: ...
 
 class SnapshotStatus(_message.Message):
     __slots__ = ("shard", "follower", "sent_rows", "total_rows", "sent_bytes", "elapsed_ms", "remaining_ms", "installing", "waiting", "queued")

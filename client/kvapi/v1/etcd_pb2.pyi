@@ -528,6 +528,46 @@ class EtcdAuthStatusResponse(_message.Message):
     authRevision: int
     def __init__(self, header: _Optional[_Union[EtcdResponseHeader, _Mapping]] = ..., enabled: bool = ..., authRevision: _Optional[int] = ...) -> None: ...
 
+class EtcdAuthGetRequest(_message.Message):
+    __slots__ = ("name",)
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    def __init__(self, name: _Optional[str] = ...) -> None: ...
+
+class EtcdAuthNamesResponse(_message.Message):
+    __slots__ = ("header", "names")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    NAMES_FIELD_NUMBER: _ClassVar[int]
+    header: EtcdResponseHeader
+    names: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, header: _Optional[_Union[EtcdResponseHeader, _Mapping]] = ..., names: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class EtcdPermission(_message.Message):
+    __slots__ = ("permType", "key", "range_end")
+    class Type(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        READ: _ClassVar[EtcdPermission.Type]
+        WRITE: _ClassVar[EtcdPermission.Type]
+        READWRITE: _ClassVar[EtcdPermission.Type]
+    READ: EtcdPermission.Type
+    WRITE: EtcdPermission.Type
+    READWRITE: EtcdPermission.Type
+    PERMTYPE_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    RANGE_END_FIELD_NUMBER: _ClassVar[int]
+    permType: EtcdPermission.Type
+    key: bytes
+    range_end: bytes
+    def __init__(self, permType: _Optional[_Union[EtcdPermission.Type, str]] = ..., key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ...) -> None: ...
+
+class EtcdAuthRoleGetResponse(_message.Message):
+    __slots__ = ("header", "perm")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    PERM_FIELD_NUMBER: _ClassVar[int]
+    header: EtcdResponseHeader
+    perm: _containers.RepeatedCompositeFieldContainer[EtcdPermission]
+    def __init__(self, header: _Optional[_Union[EtcdResponseHeader, _Mapping]] = ..., perm: _Optional[_Iterable[_Union[EtcdPermission, _Mapping]]] = ...) -> None: ...
+
 class EtcdLockRequest(_message.Message):
     __slots__ = ("name", "lease")
     NAME_FIELD_NUMBER: _ClassVar[int]

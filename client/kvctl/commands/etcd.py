@@ -3,28 +3,32 @@
 from __future__ import annotations
 
 import os
+import shutil
+import subprocess
 import sys
+import textwrap
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvctl.cli.errors import usage
+from kvctl.cli.errors import CliError, ExitCode, usage
 from kvctl.cli.format import count_text, duration_text, enum_name, size_text
 from kvctl.cli.options import CLUSTER, Context, OperationTimeout, command, command_group, timeout_option
-from kvctl.cli.output import Notice, Result, note, spinner
+from kvctl.cli.output import Notice, Part, Result, note, spinner
 from kvctl.cli.table import Table
 from kvctl.cli.time_args import parse_duration_ms
 
 if TYPE_CHECKING:
     from kvapi.v1.keyspaces_pb2 import KeyspaceInfo, KeyspaceStatus
-    from kvctl.migration.follower import Follower
-    from kvctl.migration.source import SourceAccess
+    from kvctl.migration.etcd_cluster import EtcdAccess, EtcdCluster
+    from kvctl.migration.lease_keeper import LeaseKeeper
+    from kvctl.migration.promotion import Promoted
     from kvctl.remote.keyspaces import KeyspaceClient
 
 MIGRATION_TIMEOUT_S = 30.0
@@ -247,32 +251,119 @@ UserOption = Annotated[
     ),
 ]
 MigrationTimeout = Annotated[float | None, timeout_option("Timeout for each request (default: 30).")]
+AllowOpenOption = Annotated[
+    bool,
+    typer.Option("--allow-open", help="Accept that the copy admits clients that the original rejects."),
+]
+CutOffOption = Annotated[
+    str | None,
+    typer.Option(
+        "--cut-off",
+        metavar="COMMAND",
+        help="Shell command that stops the applications or blocks their access. Without it, a terminal asks "
+        "you to do so, and a script must have done so already.",
+    ),
+]
 
 
-def _access(ca: Path | None, certificate: Path | None, key: Path | None, user: str | None) -> SourceAccess:
-    from kvctl.migration.source import SourceAccess
+def _access(
+    ca: Path | None, certificate: Path | None, key: Path | None, user: str | None, option: str = "--from"
+) -> EtcdAccess:
+    from kvctl.migration.etcd_cluster import EtcdAccess
 
     password = os.environ.get("ETCDCTL_PASSWORD", "")
     if user and (":" in user or not password):
         raise usage(
-            "--from-user takes only a name, and the password must be in the variable ETCDCTL_PASSWORD",
+            f"{option}-user takes only a name, and the password must be in the variable ETCDCTL_PASSWORD",
             "other users of this host could read a password on the command line",
         )
-    return SourceAccess(ca, certificate, key, user or "", password)
+    return EtcdAccess(ca, certificate, key, user or "", password, option)
+
+
+def _with_migration_timeout(context: Context) -> Context:
+    return replace(context, timeout_option_s=context.timeout_option_s or MIGRATION_TIMEOUT_S)
 
 
 @contextmanager
-def _open_follower(context: Context, name: str, urls: str, access: SourceAccess) -> Iterator[Follower]:
-    from kvctl.migration.follower import Follower
-    from kvctl.migration.source import Source
+def _open_both(
+    context: Context, name: str, urls: str, access: EtcdAccess
+) -> Iterator[tuple[EtcdCluster, KeyspaceClient, Callable[[str], None]]]:
+    """Yield clients of etcd and of the keyspace, and a function that shows the progress."""
+    from kvctl.migration.etcd_cluster import EtcdCluster
 
-    context = replace(context, timeout_option_s=context.timeout_option_s or MIGRATION_TIMEOUT_S)
+    context = _with_migration_timeout(context)
     with (
         _open_keyspace(context, name) as keyspace,
-        Source(urls, access, context.timeout_s) as source,
+        EtcdCluster(urls, access, context.timeout_s) as etcd,
         spinner("Connecting …", context.as_json) as show,
     ):
-        yield Follower(source, keyspace, show, (lambda _: None) if context.as_json else note)
+        yield etcd, keyspace, show
+
+
+def _reporter(context: Context) -> Callable[[str], None]:
+    return (lambda _: None) if context.as_json else note
+
+
+def _cut_off(shell_command: str | None, server: str) -> Callable[[], None] | None:
+    """Return the function that cuts the applications off, or None if a script has done that already."""
+
+    def ask() -> None:
+        note(f"cut all applications off from {server} now, and then press Enter")
+        if not sys.stdin.readline():
+            raise usage("the input has ended before the cut-off was confirmed", "pass --cut-off COMMAND")
+
+    def run(line: str) -> None:
+        # The command's output goes to standard error, because standard output may be JSON.
+        if code := subprocess.run(line, shell=True, stdout=2, check=False).returncode:
+            raise CliError(
+                ExitCode.REFUSED,
+                "MIGRATION_REFUSED",
+                f"the cut-off command has exited with code {code}, so the applications must stay at {server}",
+                "reconnect the applications that it has cut off, and correct the command",
+            )
+
+    if shell_command is not None:
+        return partial(run, shell_command)
+    return ask if sys.stdin and sys.stdin.isatty() else None
+
+
+@command(group, "check", timeout=MigrationTimeout)
+def check(
+    context: Context,
+    name: NameArgument,
+    urls: FromOption,
+    allow_open: AllowOpenOption = False,
+    ca: CaOption = None,
+    certificate: CertificateOption = None,
+    key: KeyOption = None,
+    user: UserOption = None,
+) -> Result:
+    """List what would not work after a migration from etcd. The command changes nothing.
+
+    It exits with code 6 if an error blocks the migration, and with code 3 if there are only warnings.
+    """
+    from kvctl.migration.check import Check
+
+    with _open_both(context, name, urls, _access(ca, certificate, key, user)) as (source, keyspace, show):
+        findings = Check(source, keyspace, show, allow_open=allow_open).findings(reads_keys=True)
+    width = max(40, shutil.get_terminal_size().columns - 27)  # A table would truncate the remedies.
+    levels = [finding.level for finding in findings]
+    rows = [
+        ["", "", line] if number else [finding.level, finding.subject, line]
+        for finding in findings
+        for number, line in enumerate(
+            textwrap.wrap(f"{finding.problem}; {finding.remedy}", width, break_on_hyphens=False)
+        )
+    ]
+    summary = (
+        f"{count_text(levels.count('error'), 'error')} and {count_text(levels.count('warning'), 'warning')}"
+    )
+    code = ExitCode.COMPARE_FAILED if "warning" in levels else ExitCode.OK
+    return Result(
+        {"findings": [asdict(finding) for finding in findings]},
+        [Table(["level", "subject", "finding"], rows), summary],
+        ExitCode.REFUSED if "error" in levels else code,
+    )
 
 
 @command(group, "follow", timeout=MigrationTimeout)
@@ -283,6 +374,7 @@ def follow(
     once: Annotated[
         bool, typer.Option("--once", help="Exit when the keyspace has caught up with etcd.")
     ] = False,
+    allow_open: AllowOpenOption = False,
     ca: CaOption = None,
     certificate: CertificateOption = None,
     key: KeyOption = None,
@@ -293,8 +385,12 @@ def follow(
     The keys keep their revisions, versions and leases. The keyspace serves no clients until kvctl etcd
     promote opens it, which also ends this command. After an interruption, run the command again to continue.
     """
-    with _open_follower(context, name, urls, _access(ca, certificate, key, user)) as follower:
-        data = _status_json(follower.follow(once=once))
+    from kvctl.migration.check import Check
+    from kvctl.migration.follower import Follower
+
+    with _open_both(context, name, urls, _access(ca, certificate, key, user)) as (source, keyspace, show):
+        Check(source, keyspace, show, allow_open=allow_open).prepare(_reporter(context))
+        data = _status_json(Follower(source, keyspace, show, _reporter(context)).follow(once=once))
     outcome = "was promoted" if data["state"] == "ACTIVE" else "has caught up"
     return Result(data, [f"keyspace {name} {outcome}, and is at revision {data['revision']}"])
 
@@ -304,24 +400,127 @@ def promote(
     context: Context,
     name: NameArgument,
     urls: FromOption,
+    cut_off: CutOffOption = None,
+    copy: Annotated[
+        bool, typer.Option("--copy", help="Also make the initial copy, while etcd's leases are kept alive.")
+    ] = False,
+    allow_open: AllowOpenOption = False,
     ca: CaOption = None,
     certificate: CertificateOption = None,
     key: KeyOption = None,
     user: UserOption = None,
 ) -> Result:
-    """Open a keyspace that follows etcd to clients. First cut all applications off from etcd.
+    """Verify a keyspace that follows etcd, cut the applications off from etcd, and open the keyspace.
 
-    The command copies the last changes, compares all keys, and gives each lease its whole TTL. If etcd
-    changes meanwhile or a key differs, it exits with code 6, and the keyspace stays closed.
+    The command keeps etcd's leases alive, and compares all keys while the applications still run. If a key
+    differs, a lease is lost, or etcd changes after the cut-off, it exits with code 6, and the keyspace stays
+    closed.
     """
-    with _open_follower(context, name, urls, _access(ca, certificate, key, user)) as follower:
-        status, leases = follower.promote()
-    data = _status_json(status)
-    contents = f"{count_text(status.info.keys, 'key')} and {count_text(leases, 'lease')}"
-    advice = f"point the applications at: {','.join(data['endpoints'].values())}"
-    if not data["endpoints"]:
-        advice = f"no node serves the keyspace yet; give the nodes the setting etcd.listen.{name}"
+    from kvctl.migration.check import Check
+    from kvctl.migration.follower import Follower
+    from kvctl.migration.lease_keeper import LeaseKeeper
+    from kvctl.migration.promotion import Promotion
+
+    with (
+        _open_both(context, name, urls, _access(ca, certificate, key, user)) as (source, keyspace, show),
+        source.connect_again() as renewing,
+    ):
+        renewing.prefer_leader()
+        with LeaseKeeper(renewing) as keeper:
+            follower = Follower(source, keyspace, show, _reporter(context))
+            if not copy:
+                follower.status()
+            checker = Check(source, keyspace, show, allow_open=allow_open)
+            checker.prepare(_reporter(context))
+            if copy:
+                follower.follow(once=True)
+            promoted = Promotion(source, keyspace, follower, keeper, show).run(_cut_off(cut_off, "etcd"))
+            return _promotion_result(promoted, checker.urls(), source, keeper)
+
+
+def _promotion_result(
+    promoted: Promoted, urls: list[str], source: EtcdCluster, keeper: LeaseKeeper
+) -> Result:
+    """Describe a promotion, and look for losses that it could not prevent."""
+    from kvctl.migration.promotion import warnings_of_last_leases
+
+    info = promoted.status.info
+    warnings: list[str] = []
+    code = ExitCode.OK
+    try:
+        warnings += warnings_of_last_leases(source, promoted.revision, keeper)
+        if (current := source.revision()) != promoted.revision:
+            code = ExitCode.OUTCOME_UNKNOWN
+            warnings.append(
+                f"etcd has reached revision {current}, but the keyspace lacks all changes after "
+                f"{promoted.revision}; an application still writes to etcd"
+            )
+    except CliError as error:
+        warnings.append(f"the keyspace is open, but the search for lost changes has failed: {error.message}")
+    contents = f"{count_text(info.keys, 'key')} and {count_text(promoted.leases, 'lease')}"
+    pause = {"leases": promoted.leases, "pause_s": round(promoted.pause_s, 3), "warnings": warnings}
+    parts: list[Part] = [
+        f"promoted keyspace {info.name} at revision {info.revision}, with {contents}, "
+        f"after a pause of {duration_text(promoted.pause_s)}",
+        *(Notice(f"warning: {warning}") for warning in warnings),
+        Notice(f"point the applications at: {','.join(urls)}"),
+    ]
+    return Result({**_status_json(promoted.status), **pause}, parts, code)
+
+
+@command(group, "copy-back", timeout=MigrationTimeout)
+def copy_back(
+    context: Context,
+    name: NameArgument,
+    urls: Annotated[str, _source_option("--to", metavar="URL,...", help="Client URLs of etcd.")],
+    cut_off: CutOffOption = None,
+    replaces: Annotated[
+        bool, typer.Option("--replace", help="Delete all keys and leases that etcd has.")
+    ] = False,
+    allow_open: AllowOpenOption = False,
+    ca: Annotated[
+        Path | None, _source_option("--to-cacert", metavar="FILE", help="CA certificate that verifies etcd.")
+    ] = None,
+    certificate: Annotated[
+        Path | None, _source_option("--to-cert", metavar="FILE", help="Client certificate for etcd.")
+    ] = None,
+    key: Annotated[
+        Path | None, _source_option("--to-key", metavar="FILE", help="Private key of the client certificate.")
+    ] = None,
+    user: Annotated[
+        str | None,
+        _source_option(
+            "--to-user", metavar="NAME", help="User of etcd, whose password is in ETCDCTL_PASSWORD."
+        ),
+    ] = None,
+) -> Result:
+    """Copy the keys and leases of a keyspace into etcd, and verify the result.
+
+    etcd must have been restored with --bump-revision and --mark-compacted, so that revisions do not fall. The
+    applications are cut off from the keyspace during the whole copy, and kvctl keeps their leases alive.
+    """
+    from kvctl.migration.copy_back import CopyBack, check_stays_protected
+    from kvctl.migration.lease_keeper import LeaseKeeper
+
+    with (
+        _open_both(context, name, urls, _access(ca, certificate, key, user, "--to")) as (
+            etcd,
+            keyspace,
+            show,
+        ),
+        _open_keyspace(_with_migration_timeout(context), name) as renewing,
+        LeaseKeeper(renewing) as keeper,
+    ):
+        if not allow_open:
+            check_stays_protected(keyspace, etcd)
+        done = CopyBack(keyspace, etcd, keeper, show).run(_cut_off(cut_off, "kvnode"), replace=replaces)
+    contents = f"{count_text(done.keys, 'key')} and {count_text(done.leases, 'lease')}"
     return Result(
-        {**data, "leases": leases},
-        [f"promoted keyspace {name} at revision {status.info.revision}, with {contents}", Notice(advice)],
+        asdict(done),
+        [
+            f"copied and verified {contents} of revision {done.keyspace_revision}; "
+            f"etcd is at revision {done.etcd_revision}",
+            *(Notice(f"warning: {warning}") for warning in done.warnings),
+            Notice(f"restart the applications with etcd's endpoints, and then run: kvctl etcd drop {name}"),
+        ],
     )

@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, TypeVar
 
 from kvapi.v1 import keyspaces_pb2 as pb
-from kvapi.v1.etcd_pb2 import EtcdEvent, EtcdKeyValue
+from kvapi.v1.etcd_pb2 import EtcdEvent, EtcdKeyValue, EtcdRangeRequest
 from kvapi.v1.keyspaces_pb2_grpc import KeyspacesStub
 from kvcommon.keyspaces import NAME_PATTERN, NAME_RULE
-from kvctl.cli.errors import CliError, ExitCode, usage
+from kvctl.cli.errors import CliError, ExitCode, from_rpc_error, usage
 from kvctl.remote.admin import Admin
 
 DROP_POLL_INTERVAL_S = 0.1
+IN_FLIGHT_MAX = 64
+OVERLOAD_DELAYS_S = (0.05, 0.2, 0.5, 1.0, 2.0)
+PAGE_KEYS_MAX = 500
+PAGE_SIZE_BYTES_TARGET = 4 << 20
+
+Response = TypeVar("Response")
 
 
 class KeyspaceClient:
@@ -23,16 +30,47 @@ class KeyspaceClient:
         """Raise a usage error if `name` cannot be the name of a keyspace."""
         if not NAME_PATTERN.fullmatch(name):
             raise usage(f"{name!r} is not a valid name for a keyspace", NAME_RULE)
-        self._admin = admin
+        self.admin = admin
         self.name = name
 
     def read(self, **operation: Any) -> pb.KeyspaceResponse:
         """Send a request that needs read permission. The arguments are fields of `KeyspaceRequest`."""
-        return _call(self._admin, "Keyspace", pb.KeyspaceRequest(keyspace=self.name, **operation))
+        return _call(self.admin, "Keyspace", pb.KeyspaceRequest(keyspace=self.name, **operation))
 
     def change(self, **operation: Any) -> pb.KeyspaceResponse:
         """Send a request that needs the role admin. The arguments are fields of `KeyspaceRequest`."""
-        return _call(self._admin, "ChangeKeyspace", pb.KeyspaceRequest(keyspace=self.name, **operation))
+        return _call(self.admin, "ChangeKeyspace", pb.KeyspaceRequest(keyspace=self.name, **operation))
+
+    def call_all(
+        self, method: str, operations: Sequence[dict[str, Any]], ignored: Sequence[str] = ()
+    ) -> list[pb.KeyspaceResponse]:
+        """Send repeatable requests to a method of the service, with many in flight.
+
+        A request whose refusal has a kind in `ignored` gets an empty response.
+        """
+
+        def send(part: Sequence[dict[str, Any]], stub: Any, timeout_s: float) -> list[pb.KeyspaceResponse]:
+            start = getattr(stub, method).future
+            calls = [start(pb.KeyspaceRequest(keyspace=self.name, **one), timeout=timeout_s) for one in part]
+            return [
+                pb.KeyspaceResponse()
+                if call.exception() and kind_of(from_rpc_error(call.exception(), "", None)) in ignored
+                else call.result()
+                for call in calls
+            ]
+
+        responses: list[pb.KeyspaceResponse] = []
+        for first in range(0, len(operations), IN_FLIGHT_MAX):
+            part = operations[first : first + IN_FLIGHT_MAX]
+            for delay_s in (*OVERLOAD_DELAYS_S, None):
+                try:
+                    responses += _at_any_node(self.admin, method, partial(send, part))
+                    break
+                except CliError as error:
+                    if error.reason != "OVERLOADED" or delay_s is None:
+                        raise
+                    time.sleep(delay_s)
+        return responses
 
     def status(self) -> pb.KeyspaceStatus:
         """Return the keyspace's current state. Raise `CliError` if it does not exist."""
@@ -59,6 +97,46 @@ class KeyspaceClient:
         """Return a key as of a revision, or None if it did not exist. 0 means the current revision."""
         found = self.read(range={"key": key, "revision": revision, "serializable": serializable}).range.kvs
         return found[0] if found else None
+
+    def keys(self, revision: int, *, importing: bool = False) -> Iterator[EtcdKeyValue]:
+        """Yield all keys as of a revision, in pages that adapt to the size of the values."""
+        request = EtcdRangeRequest(key=b"\0", range_end=b"\0", limit=8, revision=revision)
+        while True:
+            try:
+                page = (self.change if importing else self.read)(importing=importing, range=request).range
+            except CliError as error:
+                # gRPC reports a message that is too large with the same status as an overload.
+                if error.reason != "OVERLOADED" or request.limit == 1:
+                    raise
+                request.limit = max(1, request.limit // 8)
+                continue
+            yield from page.kvs
+            if not page.more:
+                return
+            request.key = page.kvs[-1].key + b"\0"
+            if page.ByteSize() < PAGE_SIZE_BYTES_TARGET:
+                request.limit = min(2 * request.limit, PAGE_KEYS_MAX)
+
+    def last_changes(self, revision: int, count_max: int) -> list[EtcdEvent]:
+        """Return the events of some revisions up to `revision`, with their previous versions."""
+        events: list[EtcdEvent] = []
+        start = max(1, revision + 1 - count_max)
+        while start <= revision:
+            asked = {"key": b"\0", "range_end": b"\0", "start_revision": start, "prev_kv": True}
+            changes = self.read(changes=asked).changes
+            events += changes.events
+            start = changes.compact_revision or changes.header.revision + 1
+        return events
+
+    def leases(self, *, importing: bool = False) -> list[int]:
+        """Return the ids of all leases."""
+        listed = (self.change if importing else self.read)(importing=importing, lease_leases={})
+        return [lease.ID for lease in listed.lease_leases.leases]
+
+    def renew(self, leases: Sequence[int]) -> dict[int, int]:
+        """Renew leases. Return their TTLs in seconds, or 0 for those that have ended."""
+        responses = self.call_all("KeepAlive", [{"lease_keep_alive": {"ID": lease}} for lease in leases])
+        return {response.lease.ID: response.lease.TTL for response in responses}
 
     def history(self, key: bytes) -> Iterator[EtcdEvent]:
         """Yield the known versions of a key from the oldest on, including the one before the history."""
@@ -97,14 +175,13 @@ def kind_of(error: CliError) -> str:
 
 
 def _call(admin: Admin, method: str, request: pb.KeyspaceRequest) -> pb.KeyspaceResponse:
+    return _at_any_node(admin, method, lambda stub, wait_s: getattr(stub, method)(request, timeout=wait_s))
+
+
+def _at_any_node(admin: Admin, method: str, send: Callable[[Any, float], Response]) -> Response:
     admin.restart_timeout()
-    response: pb.KeyspaceResponse
     try:
-        address, response = admin.any(
-            lambda stub, timeout_s: getattr(stub, method)(request, timeout=timeout_s),
-            KeyspacesStub,
-            is_change=method == "ChangeKeyspace",
-        )
+        address, response = admin.any(send, KeyspacesStub, is_change=method == "ChangeKeyspace")
     except CliError as error:
         if kind_of(error) == "missing" and error.code is not ExitCode.OUTCOME_UNKNOWN:
             error.code = ExitCode.NOT_FOUND

@@ -1,13 +1,15 @@
-"""A client of the etcd cluster that a migration copies. It only reads."""
+"""A client of the etcd cluster that a migration copies from, or back to."""
 
 from __future__ import annotations
 
 import queue
 import threading
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 import grpc
 
@@ -19,7 +21,10 @@ from kvctl.cli.options import parse_endpoints
 PAGE_KEYS = 500
 READ_AHEAD_SIZE_BYTES = 4 << 20
 """The size of changes after which the watch is not read until the copy has taken them."""
-IDLE_AFTER_S = 0.5
+IDLE_AFTER_S = 0.05
+"""A promotion may have to wait this long for the watch while the applications are cut off."""
+IN_FLIGHT_MAX = 128
+LEADER_SEARCH_TIMEOUT_S = 0.5
 OPTIONS = [
     ("grpc.max_receive_message_length", -1),  # etcd does not limit the size of a page or a revision.
     ("grpc.max_reconnect_backoff_ms", 1_000),
@@ -29,11 +34,12 @@ OPTIONS = [
 ]
 TRANSIENT = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED")
 """The gRPC statuses after which another member, or a later attempt, may succeed."""
-ACCESS_HINT = "pass --from-user with a user who may read all keys, and set ETCDCTL_PASSWORD"
+
+Response = TypeVar("Response")
 
 
 @dataclass(frozen=True)
-class SourceAccess:
+class EtcdAccess:
     """The files and the user with which kvctl connects to etcd."""
 
     ca: Path | None = None
@@ -41,38 +47,44 @@ class SourceAccess:
     key: Path | None = None
     user: str = ""
     password: str = field(default="", repr=False)
+    option: str = "--from"
+    """The option that names the cluster, for error messages."""
 
     def credentials(self) -> grpc.ChannelCredentials:
         """Return the credentials for TLS. Without `ca`, gRPC trusts its default authorities."""
         if (self.certificate is None) != (self.key is None):
-            raise usage("--from-cert and --from-key must be given together")
+            raise usage(f"{self.option}-cert and {self.option}-key must be given together")
         ca, key, chain = (
             path.read_bytes() if path else None for path in (self.ca, self.key, self.certificate)
         )
         return grpc.ssl_channel_credentials(ca, key, chain)
 
 
-class Source:
+class EtcdCluster:
     """The connections to the members of an etcd cluster. Use it as a context manager to close them."""
 
-    def __init__(self, urls: str, access: SourceAccess, timeout_s: float) -> None:
+    def __init__(self, urls: str, access: EtcdAccess, timeout_s: float) -> None:
         """Create a client of comma-separated URLs. It uses TLS for https://, or if `access` names a file."""
         parts = [url.strip().rstrip("/") for url in urls.split(",")]
         has_tls = any(url.startswith("https://") for url in parts) or any(
             (access.ca, access.certificate, access.key)
         )
         if has_tls and any(url.startswith("http://") for url in parts):
-            raise usage("--from has a URL with http://, but other arguments ask for TLS", "use https://")
+            raise usage(
+                f"{access.option} has a URL with http://, but other arguments ask for TLS", "use https://"
+            )
         hosts = ",".join(url.removeprefix("http://").removeprefix("https://") for url in parts)
         try:
-            self._addresses = parse_endpoints(hosts, "--from")
+            self._addresses = parse_endpoints(hosts, access.option)
         except CliError as error:
             raise usage(
-                error.message, "give etcd's client URLs, as in --from https://10.0.0.1:2379"
+                error.message, f"give etcd's client URLs, as in {access.option} https://10.0.0.1:2379"
             ) from None
         credentials = access.credentials() if has_tls else None
         self._channels = {address: etcd_channel(address, OPTIONS, credentials) for address in self._addresses}
-        self._access = access
+        self.has_tls = has_tls
+        self.access = access
+        self._urls = urls
         self._timeout_s = timeout_s
         self._token = ""
 
@@ -83,43 +95,88 @@ class Source:
         for channel in self._channels.values():
             channel.close()
 
+    def connect_again(self, access: EtcdAccess | None = None) -> EtcdCluster:
+        """Return a separate client, for another thread or with other credentials."""
+        return EtcdCluster(self._urls, access or self.access, self._timeout_s)
+
     def revision(self) -> int:
         """Return etcd's current revision."""
         request = pb.EtcdRangeRequest(key=b"\0", count_only=True)
-        return int(self._call("KV/Range", request, pb.EtcdRangeResponse).header.revision)
+        return int(self.call("KV/Range", request, pb.EtcdRangeResponse).header.revision)
+
+    def count(self, revision: int = 0) -> int:
+        """Return the number of keys at a revision. 0 means the current one."""
+        request = pb.EtcdRangeRequest(key=b"\0", range_end=b"\0", count_only=True, revision=revision)
+        return int(self.call("KV/Range", request, pb.EtcdRangeResponse).count)
 
     def pages(self, revision: int) -> Iterator[pb.EtcdRangeResponse]:
         """Yield all keys as of a revision, in order. The `count` of a page includes the following pages."""
         request = pb.EtcdRangeRequest(key=b"\0", range_end=b"\0", limit=PAGE_KEYS, revision=revision)
         while True:
-            page = self._call("KV/Range", request, pb.EtcdRangeResponse)
+            page = self.call("KV/Range", request, pb.EtcdRangeResponse)
             yield page
             if not page.more:
                 return
             request.key = page.kvs[-1].key + b"\0"
 
+    def keys(self, revision: int) -> Iterator[pb.EtcdKeyValue]:
+        """Yield all keys as of a revision, in order."""
+        return (item for page in self.pages(revision) for item in page.kvs)
+
     def leases(self) -> list[int]:
-        """Return the ids of all leases."""
-        listed = self._call("Lease/LeaseLeases", pb.EtcdEmptyRequest(), pb.EtcdLeaseLeasesResponse)
+        """Return the ids of all leases. etcd lists those first that expire first."""
+        self.revision()  # A member lists leases from its own state, which this read brings up to date.
+        listed = self.call("Lease/LeaseLeases", pb.EtcdEmptyRequest(), pb.EtcdLeaseLeasesResponse)
         return [lease.ID for lease in listed.leases]
 
-    def granted_ttl_s(self, lease: int) -> int:
-        """Return the TTL with which a lease was granted, or 0 if it has ended."""
-        request = pb.EtcdLeaseTimeToLiveRequest(ID=lease)
-        return int(self._call("Lease/LeaseTimeToLive", request, pb.EtcdLeaseTimeToLiveResponse).grantedTTL)
+    def granted_ttls_s(self, leases: Sequence[int]) -> dict[int, int]:
+        """Return the TTL with which each lease was granted, or 0 if it has ended."""
+        requests = [pb.EtcdLeaseTimeToLiveRequest(ID=lease) for lease in leases]
+        responses = self.call_all("Lease/LeaseTimeToLive", requests, pb.EtcdLeaseTimeToLiveResponse)
+        return {lease: response.grantedTTL for lease, response in zip(leases, responses, strict=True)}
 
-    def changes(self, start_revision: int) -> Generator[list[pb.EtcdEvent], None, None]:
+    def renew(self, leases: Sequence[int]) -> dict[int, int]:
+        """Renew leases on one stream, without a round trip for each. Return their TTLs, or 0 if ended."""
+
+        def send() -> dict[int, int]:
+            start = self._channels[self._addresses[0]].stream_stream(
+                "/etcdserverpb.Lease/LeaseKeepAlive",
+                pb.EtcdLeaseRequest.SerializeToString,
+                pb.EtcdLeaseResponse.FromString,
+            )
+            requests = (pb.EtcdLeaseRequest(ID=lease) for lease in leases)
+            responses = start(requests, timeout=self._timeout_s, metadata=self._metadata())
+            return {response.ID: max(0, response.TTL) for response in responses}
+
+        return self._at_any_member(send)
+
+    def prefer_leader(self) -> None:
+        """Call the leader first, if it is among the URLs. Other members forward renewals one at a time."""
+        self.revision()  # This call logs in.
+        for address in self._addresses if len(self._addresses) > 1 else ():
+            send = self._method(address, "Maintenance/Status", pb.EtcdStatusResponse)
+            with suppress(grpc.RpcError):
+                status = send(pb.EtcdEmptyRequest(), LEADER_SEARCH_TIMEOUT_S, self._metadata())
+                if status.leader == status.header.member_id:
+                    self._addresses = [address, *(other for other in self._addresses if other != address)]
+                    return
+
+    def changes(
+        self, start_revision: int, *, prev_kv: bool = False
+    ) -> Generator[list[pb.EtcdEvent], None, None]:
         """Yield all changes from a revision on, in whole revisions. While idle, yield empty lists."""
         # etcd accepts a watch from the compacted revision, but omits its deletes, so the revision before it
         # must be readable. The call also finds a member that responds, and renews the token.
         before = pb.EtcdRangeRequest(key=b"\0", count_only=True, revision=start_revision - 1)
-        self._call("KV/Range", before, pb.EtcdRangeResponse)
+        self.call("KV/Range", before, pb.EtcdRangeResponse)
         watch = self._channels[self._addresses[0]].stream_stream(
             "/etcdserverpb.Watch/Watch",
             pb.EtcdWatchRequest.SerializeToString,
             pb.EtcdWatchResponse.FromString,
         )
-        create = pb.EtcdWatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=start_revision)
+        create = pb.EtcdWatchCreateRequest(
+            key=b"\0", range_end=b"\0", start_revision=start_revision, prev_kv=prev_kv
+        )
         # With `hasleader`, a partitioned member ends the watch instead of falling silent.
         metadata = (*self._metadata(), ("hasleader", "true"))
         call = watch(iter([pb.EtcdWatchRequest(create_request=create)]), metadata=metadata)
@@ -134,6 +191,22 @@ class Source:
             while reader.is_alive():  # The reader may be waiting for room in the queue.
                 _take(received, timeout_s=0.01)
 
+    def last_changes(self, revision: int, count_max: int) -> list[pb.EtcdEvent]:
+        """Return the events of some revisions up to `revision`, with their previous versions."""
+        count = min(count_max, revision - 1)  # Revision 1 is the empty store.
+        while count:
+            events: list[pb.EtcdEvent] = []
+            try:
+                with closing(self.changes(revision + 1 - count, prev_kv=True)) as changes:
+                    while not events or events[-1].kv.mod_revision < revision:
+                        events += next(changes)
+                return events
+            except CliError as error:
+                if error.reason != "COMPACTED":
+                    raise
+                count //= 2
+        return []
+
     def _events_of(self, response: pb.EtcdWatchResponse | grpc.RpcError | None) -> Sequence[pb.EtcdEvent]:
         if response is None:
             raise CliError(
@@ -145,14 +218,29 @@ class Source:
             raise _compacted_error()
         if response.canceled:
             message = f"etcd refused to watch all keys: {response.cancel_reason}"
-            raise CliError(ExitCode.REFUSED, "PERMISSION_DENIED", message, ACCESS_HINT)
+            raise CliError(ExitCode.REFUSED, "PERMISSION_DENIED", message, self._access_hint())
         return response.events
 
-    def _call(self, method: str, request: Any, response: Any) -> Any:
-        """Call the members in turn until one responds. That member is asked first from then on."""
+    def call(self, method: str, request: Any, response: Any) -> Any:
+        """Call a method such as "KV/Range", whose response has the type `response`. It may be repeated."""
+        return self._at_any_member(partial(self._send, method, request, response))
+
+    def call_all(self, method: str, requests: Sequence[Any], response: Any) -> list[Any]:
+        """Do the same as `call` for each request, with many in flight."""
+
+        def send(part: Sequence[Any]) -> list[Any]:
+            start = self._method(self._addresses[0], method, response).future
+            calls = [start(request, self._timeout_s, self._metadata()) for request in part]
+            return [call.result() for call in calls]
+
+        parts = (requests[first : first + IN_FLIGHT_MAX] for first in range(0, len(requests), IN_FLIGHT_MAX))
+        return [each for part in parts for each in self._at_any_member(partial(send, part))]
+
+    def _at_any_member(self, send: Callable[[], Response]) -> Response:
+        """Try the members in turn until one responds. That member is asked first from then on."""
         for left in reversed(range(len(self._addresses))):
             try:
-                return self._call_as_user(method, request, response)
+                return self._as_user(send)
             except grpc.RpcError as error:
                 failure = self._failure_of(error)
                 if failure.code is not ExitCode.UNAVAILABLE or not left:
@@ -160,39 +248,46 @@ class Source:
                 self._addresses.append(self._addresses.pop(0))
         raise AssertionError("there is at least one address")
 
-    def _call_as_user(self, method: str, request: Any, response: Any) -> Any:
-        if self._token or not self._access.user:
+    def _as_user(self, send: Callable[[], Response]) -> Response:
+        if self._token or not self.access.user:
             try:
-                return self._send(method, request, response)
+                return send()
             except grpc.RpcError as error:
-                is_stale = error.code().name == "UNAUTHENTICATED" or "revision of auth store" in str(error)
+                texts = ("revision of auth store", "invalid auth token")
+                is_stale = error.code().name == "UNAUTHENTICATED" or any(text in str(error) for text in texts)
                 if not (self._token and is_stale):
                     raise
         self._token = ""
-        login = pb.EtcdAuthenticateRequest(name=self._access.user, password=self._access.password)
+        login = pb.EtcdAuthenticateRequest(name=self.access.user, password=self.access.password)
         self._token = self._send("Auth/Authenticate", login, pb.EtcdAuthenticateResponse).token
-        return self._send(method, request, response)
+        return send()
 
     def _send(self, method: str, request: Any, response: Any) -> Any:
-        send = self._channels[self._addresses[0]].unary_unary(
-            f"/etcdserverpb.{method}", type(request).SerializeToString, response.FromString
+        return self._method(self._addresses[0], method, response)(request, self._timeout_s, self._metadata())
+
+    def _method(self, address: str, method: str, response: Any) -> Any:
+        return self._channels[address].unary_unary(
+            f"/etcdserverpb.{method}", lambda request: request.SerializeToString(), response.FromString
         )
-        return send(request, timeout=self._timeout_s, metadata=self._metadata())
 
     def _metadata(self) -> tuple[tuple[str, str], ...]:
         return (("token", self._token),) if self._token else ()
+
+    def _access_hint(self) -> str:
+        return f"pass {self.access.option}-user with a user who has the role root, and set ETCDCTL_PASSWORD"
 
     def _failure_of(self, error: grpc.RpcError) -> CliError:
         details = error.details() or error.code().name
         message = f"etcd at {self._addresses[0]}: {details}"
         if error.code().name in TRANSIENT:
-            hint = "check --from, and whether etcd needs --from-cacert, --from-cert and --from-key"
+            option = self.access.option
+            hint = f"check {option}, and whether etcd needs {option}-cacert, {option}-cert and {option}-key"
             return CliError(ExitCode.UNAVAILABLE, "UNAVAILABLE", message, hint)
         if "has been compacted" in details:
             return _compacted_error()
         is_denial = any(word in details for word in ("auth", "permission", "user name"))
         if is_denial:
-            return CliError(ExitCode.REFUSED, "PERMISSION_DENIED", message, ACCESS_HINT)
+            return CliError(ExitCode.REFUSED, "PERMISSION_DENIED", message, self._access_hint())
         return CliError(ExitCode.REFUSED, "SOURCE_REFUSED", message)
 
 
