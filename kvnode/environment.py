@@ -35,6 +35,8 @@ class Environment:
     """The thread that commits to the store."""
     catch_up_worker: Worker
     """The thread that reads the WAL for lagging followers. It changes nothing, so no stop waits for it."""
+    password_worker: Worker
+    """The thread that hashes passwords. No stop waits for it either."""
     load_pages: Callable[[list[Extent]], asyncio.Future[None]]
     """Reads pages of the store into the page cache. No stop waits for it either."""
     transport: Transport
@@ -43,7 +45,7 @@ class Environment:
     rng: random.Random
     """The source of jitter and of public ids. Its output reveals its state."""
     secrets: random.Random
-    """The source of ids that clients must not be able to guess."""
+    """The source of salts, and of ids that clients must not be able to guess."""
     new_uid: Callable[[], str]
     """Returns an id for a new data directory."""
     on_fatal: Callable[[BaseException], None]

@@ -187,12 +187,13 @@ def build_etcd_backend(node: Node, authenticator: Authenticator, keyspace: str, 
     """Return what serves etcd's API for a keyspace. Clients reach its port at the "host:port" `address`."""
     return Backend(
         keyspace=keyspace,
-        url=lambda: f"{'http' if authenticator.tls is None else 'https'}://{address}",
+        url=lambda: f"{'http' if authenticator.tls_of(keyspace) is None else 'https'}://{address}",
         me=node.me.node,
         kv=node.kv,
         watches=node.serving.watches,
         shards=_shard_admin(node),
         authenticator=authenticator,
+        passwords=node.serving.passwords,
     )
 
 
@@ -217,7 +218,9 @@ def add_services(
         )
 
     safe: Any = DecodingServer(server)
-    access = AccessService(node.membership.controller, _map_change_client(node), node.serving.proposer)
+    access = AccessService(
+        node.membership.controller, _map_change_client(node), node.serving.proposer, node.serving.passwords
+    )
     server.add_kv_service(node.kv)
     watch_handler: Any = grpc.stream_stream_rpc_method_handler(
         watch, kv_pb2.WatchRequest.FromString, kv_pb2.WatchResponse.SerializeToString

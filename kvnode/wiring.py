@@ -83,6 +83,7 @@ from kvnode.runtime.space import Space
 from kvnode.runtime.sweeper import Sweeper
 from kvnode.runtime.wal_replay import PEERS_RECORD, Identity, Recovered, replay
 from kvnode.runtime.work_queue import WorkQueue
+from kvnode.security.passwords import PasswordHasher
 from kvnode.storage import data_format
 from kvnode.storage.records import NodeRecord
 from kvnode.storage.wal import Wal
@@ -452,6 +453,7 @@ class Serving:
     lessor: Lessor
     backup_participant: BackupParticipant
     backups: BackupCoordinator
+    passwords: PasswordHasher
     instrumentation: RpcInstrumentation
     kv: KvService
 
@@ -590,6 +592,7 @@ def build_serving(
             wall_ms=env.wall_ms,
             secrets=env.secrets,
         ),
+        passwords=PasswordHasher(env.loop, env.password_worker, env.secrets),
         instrumentation=instrumentation,
         kv=KvService(
             services,

@@ -1,7 +1,7 @@
 """Reads the identity and the validity period of certificates, for nodes and kvctl.
 
 The identity is a URI among the subject alternative names, such as `kvnode:node:n1` or `kvnode:user:alice`,
-and never the common name or an address. A second URI, such as `kvnode:domain:orders`, may name the identity's
+and not the common name or an address. A second URI, such as `kvnode:domain:orders`, may name the identity's
 trust domain. This module needs the `cryptography` package, so the SDK does not use it.
 """
 
@@ -50,6 +50,15 @@ class Certificate:
     def subject(self) -> str:
         """The distinguished name of the subject, for messages."""
         return self.parsed.subject.rfc4514_string()
+
+    @property
+    def common_name(self) -> str:
+        """The common name, which etcd takes as the user. It is empty unless there is exactly one."""
+        try:
+            names = self.parsed.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
+        except ValueError:
+            return ""
+        return str(names[0].value) if len(names) == 1 else ""
 
     def is_issued_by(self, authority: Certificate) -> bool:
         """Return True if `authority` is the direct issuer, by name and by signature."""

@@ -7,6 +7,8 @@ SHARD_BITS = 10
 OWNER_SHIFT = 51
 OWNER_MAX = 4095
 """The highest bits of a lease id are the number of the user who owns it, or 0."""
+MIGRATED_OWNER = OWNER_MAX
+"""The owner of the leases that were copied from etcd, where leases have none. No user has this number."""
 
 
 def shard_of_lease(lease: int) -> int:

@@ -67,7 +67,7 @@ class StatusHandlers:
         """Return the status of this node."""
         tls = self.authenticator.tls
         now = time.time()
-        urgency, warning = tls.expiry_warning(now) if tls else (Urgency.OK, None)
+        urgency, warning = max(self.authenticator.expiry_warnings(now).values(), default=(Urgency.OK, None))
         return cluster_pb2.StatusResponse(
             node=self.own_member(),
             unreachable_peers=self._unreachable_peers(),

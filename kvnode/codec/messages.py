@@ -1455,11 +1455,15 @@ class KeyspaceRetention(protobuf.Message):
 class KeyspaceEndpoint(protobuf.Message):
     """The message `kvapi.v1.KeyspaceEndpoint`."""
 
-    __slots__ = ("node", "url")
+    __slots__ = ("access", "node", "requires_certificate", "url")
 
-    def __init__(self, *, node: str = "", url: str = "") -> None:
+    def __init__(
+        self, *, node: str = "", url: str = "", access: str = "", requires_certificate: bool = False
+    ) -> None:
         self.node = node
         self.url = url
+        self.access = access
+        self.requires_certificate = requires_certificate
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -1467,6 +1471,10 @@ class KeyspaceEndpoint(protobuf.Message):
             protobuf.write_text(out, 1, self.node)
         if self.url:
             protobuf.write_text(out, 2, self.url)
+        if self.access:
+            protobuf.write_text(out, 35, self.access)
+        if self.requires_certificate:
+            protobuf.write_boolean(out, 36, self.requires_certificate)
         return out.getvalue()
 
     @staticmethod
@@ -1488,6 +1496,10 @@ class KeyspaceEndpoint(protobuf.Message):
                 decoded.node = reader.text()
             elif tag == 18:
                 decoded.url = reader.text()
+            elif tag == 282:
+                decoded.access = reader.text()
+            elif tag == 288:
+                decoded.requires_certificate = reader.boolean()
             else:
                 raise UnusualEncoding
         reader.leave(end)

@@ -533,14 +533,38 @@ class Etcd(Section):
     listen: dict[Name, Address] = {}
     """The "host:port" on which each keyspace is served, by the keyspace's name.
 
-    A port serves gRPC and the JSON gateway, with the node's TLS settings. Create the keyspace with
-    `kvctl etcd create`.
+    A port serves gRPC and the JSON gateway, with the node's TLS settings unless it has a `cert_file`. Create
+    the keyspace with `kvctl etcd create`.
     """
     advertise: dict[Name, Address] = {}
     """The "host:port" at which clients reach each of these ports. etcd's member list shows it.
 
     It defaults to the address in `listen`. A wildcard host is replaced by the host of `node.advertise`.
     """
+    cert_file: dict[Name, str] = {}
+    """The port's own server certificate in PEM, like etcd's `--cert-file`.
+
+    Such a port requires TLS, and accepts none of the cluster's own users. Its files are reloaded when they
+    change.
+    """
+    key_file: dict[Name, str] = {}
+    """The private key of `cert_file`, like etcd's `--key-file`."""
+    client_ca_file: dict[Name, str] = {}
+    """The CAs of the port's clients, like etcd's `--trusted-ca-file`.
+
+    Every client then needs a certificate from one of them. Without this setting, the port asks for none.
+    """
+    access: dict[Name, Literal["users", "any-certificate", "anyone"]] = {}
+    """Who may use a port that has a `cert_file`. No choice gives access to anything outside the keyspace.
+
+    - "users" (the default): The keyspace's users, by their password or their certificate's common name.
+    - "any-certificate": Every client with a certificate from `client_ca_file` may use the whole keyspace.
+    - "anyone": Every client may use the whole keyspace.
+    """
+
+    def access_to(self, keyspace: str) -> str:
+        """Return who may use a port that has its own certificate."""
+        return self.access.get(keyspace, "users")
 
 
 class Config(Section):
@@ -708,15 +732,51 @@ def _check_etcd(config: Config) -> Iterator[tuple[str, str]]:
         setting = f"etcd.listen.{name}"
         if owners.setdefault(listen, setting) != setting:
             yield setting, f"is the same address as {owners[listen]}; each keyspace needs its own port"
-        if not is_loopback(listen) and not is_guarded:
+        if name in config.etcd.cert_file:
+            yield from _check_port_access(config, name)
+        elif not is_loopback(listen) and not is_guarded:
             message = (
                 f"{listen} is reachable from other hosts, but TLS is not required. Set security.credentials, "
                 "or set security.allow_insecure = true, which lets anyone who can reach the port read, "
                 "change and delete the keyspace's data"
             )
             yield setting, message
-    for name in sorted(config.etcd.advertise.keys() - config.etcd.listen.keys()):
-        yield f"etcd.advertise.{name}", f"has no effect without etcd.listen.{name}"
+    for field, needed in (
+        ("advertise", "listen"),
+        ("cert_file", "listen"),
+        ("cert_file", "key_file"),
+        ("key_file", "cert_file"),
+        ("client_ca_file", "cert_file"),
+        ("access", "cert_file"),
+    ):
+        for name in sorted(getattr(config.etcd, field).keys() - getattr(config.etcd, needed).keys()):
+            yield f"etcd.{field}.{name}", f"has no effect without etcd.{needed}.{name}"
+
+
+def _check_port_access(config: Config, name: str) -> Iterator[tuple[str, str]]:
+    security = config.security
+    access = config.etcd.access_to(name)
+    has_client_ca = name in config.etcd.client_ca_file
+    setting = f"etcd.access.{name}"
+    if access == "any-certificate" and not has_client_ca:
+        yield setting, f"is 'any-certificate', which needs etcd.client_ca_file.{name}"
+    if access == "anyone":
+        if has_client_ca:
+            yield setting, f"is 'anyone', but etcd.client_ca_file.{name} is set; use 'any-certificate'"
+        elif not is_loopback(config.etcd.listen[name]) and not security.allow_insecure:
+            message = (
+                "is 'anyone', which lets anyone who can reach the port read, change and delete the "
+                "keyspace's data; to confirm that, set security.allow_insecure = true"
+            )
+            yield setting, message
+    elif not is_loopback(config.node.listen) and not (
+        security.credentials and security.tls_mode == "require"
+    ):
+        message = (
+            f"would not protect the keyspace, because {config.node.listen} serves all keys to clients "
+            "without credentials. Set security.credentials, and leave security.tls_mode at 'require'"
+        )
+        yield f"etcd.cert_file.{name}", message
 
 
 def _check_members(config: Config) -> Iterator[tuple[str, str]]:

@@ -13,6 +13,7 @@ from kvcommon.x509 import GRPCIO_ISSUER_KEY_TYPES, GRPCIO_KEY_TYPES, describe_ce
 from kvnode.config.settings import Config, ConfigError, Security
 from kvnode.doctor.finding import Finding, ok, problem, warning
 from kvnode.doctor.target import Target, as_user
+from kvnode.security.port_tls import PortTls
 from kvnode.security.tls import CERTIFICATE_LABELS, Tls, peer_credentials
 
 NAME = "certificates"
@@ -33,6 +34,44 @@ def credentials_of(config: Config) -> Credentials:
 
 def check_certificates(target: Target) -> list[Finding]:
     """Check the certificates, if TLS is configured. This may fork, so call it before starting threads."""
+    findings = _check_node(target)
+    for keyspace in target.config.etcd.cert_file:
+        findings += _check_port(target, keyspace)
+    return findings
+
+
+def _check_port(target: Target, keyspace: str) -> Iterator[Finding]:
+    """Check the own certificate and the client CA of a keyspace's port."""
+    config = target.config
+    try:
+        port = PortTls(config.etcd, keyspace)
+    except ConfigError as error:
+        yield problem(NAME, error.problems[0], "Give the port the same PEM files as etcd had")
+        return
+    now = time.time()
+    for urgency, found, file in port.describe_expiries(now):
+        report = problem if urgency is Urgency.CRITICAL else warning
+        yield report(NAME, found, f"Replace {file}") if urgency else ok(NAME, found)
+    if now < port.certificate.begins:
+        found = f"the port certificate of keyspace {keyspace} is not yet valid"
+        yield problem(NAME, found, "Check the clocks of this host and of the CA")
+    host = config.etcd_address(keyspace).rpartition(":")[0].strip("[]").lower()
+    names = {str(name.value).lower() for name in port.certificate.names}
+    if not names & {host, f"*.{host.partition('.')[2]}"}:
+        found = (
+            f"the port certificate of keyspace {keyspace} lacks the name {host}, which the node advertises"
+        )
+        yield warning(NAME, found, f"Add that name, or set etcd.advertise.{keyspace} to one that it has")
+    if port.access != "anyone" and not config.security.credentials:
+        found = f"every process of this host can use keyspace {keyspace} through {config.node.listen}"
+        yield warning(NAME, found, "Set security.credentials (kvctl cert new)")
+    tables = config.etcd.client_ca_file, config.etcd.cert_file, config.etcd.key_file
+    files = [table[keyspace] for table in tables if keyspace in table]
+    advice = f"As root: chgrp {target.user} {' '.join(files)} && chmod o=,g+r {' '.join(files)}"
+    yield from _check_permissions(target, f"a file of the port of keyspace {keyspace}", files, advice)
+
+
+def _check_node(target: Target) -> list[Finding]:
     config = target.config
     directory = config.security.credentials
     if not directory:
@@ -54,21 +93,20 @@ def check_certificates(target: Target) -> list[Finding]:
         )
     findings += _check_trust(tls, config.security)
     findings += _check_key_types(tls.credentials)
-    findings += _check_permissions(target, directory)
+    paths = [os.path.join(directory, name) for name in (CA_CERTS_FILE, CERTIFICATE, KEY)]
+    advice = f"As root: chgrp -R {target.user} {directory} && chmod -R u=rwX,g=rX,o= {directory}"
+    findings += _check_permissions(target, directory, list(filter(os.path.exists, paths)), advice)
     if config.security.tls_mode != "require":
         found = f"security.tls_mode is {config.security.tls_mode!r}: clients without TLS have full access"
         findings.append(warning(NAME, found, "Complete the migration to 'require' (see docs/security.md)"))
     return findings
 
 
-def _check_permissions(target: Target, directory: str) -> Iterator[Finding]:
-    """Check that the service user can read the files, and that other users cannot read the key."""
-    paths = [os.path.join(directory, name) for name in (CA_CERTS_FILE, CERTIFICATE, KEY)]
-    files = [path for path in paths if os.path.exists(path)]
-    advice = f"As root: chgrp -R {target.user} {directory} && chmod -R u=rwX,g=rX,o= {directory}"
+def _check_permissions(target: Target, subject: str, files: list[str], advice: str) -> Iterator[Finding]:
+    """Check that the service user can read the files, and that others cannot read the last, the key."""
     can_read = as_user(target.uid, lambda: "yes" if all(os.access(file, os.R_OK) for file in files) else "no")
     if can_read == "no":
-        found = f"{directory} cannot be read by {target.user}, the user that the node runs as"
+        found = f"{subject} cannot be read by {target.user}, the user that the node runs as"
         yield problem(NAME, found, advice)
     elif os.stat(files[-1]).st_mode & 0o004:
         yield warning(NAME, f"{files[-1]} is readable by all users", advice)

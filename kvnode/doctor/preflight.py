@@ -15,7 +15,7 @@ from kvnode.doctor.filesystem import is_writable_directory, nearest_existing
 from kvnode.doctor.finding import Severity
 from kvnode.doctor.ports import bind
 from kvnode.doctor.target import Target, as_user, inspect_target
-from kvnode.security.tls_loader import load_tls
+from kvnode.security.tls_loader import load_port_tls, load_tls
 from kvnode.startup_errors import cannot_listen
 from kvnode.storage.directory import find_problem
 
@@ -25,7 +25,7 @@ def check_host(config: Config, *, with_certificates: bool) -> None:
 
     Args:
         config: A valid configuration.
-        with_certificates: If true, load `security.credentials`.
+        with_certificates: If true, load `security.credentials` and the files of the keyspaces' ports.
 
     Raises:
         ConfigError: The node would not start. The error has one message for each reason.
@@ -37,6 +37,8 @@ def check_host(config: Config, *, with_certificates: bool) -> None:
     if with_certificates:
         try:
             load_tls(config)
+            for keyspace in config.etcd.cert_file:
+                load_port_tls(config, keyspace)
         except ConfigError as error:
             problems.extend(error.problems)
     if problems:

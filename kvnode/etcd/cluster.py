@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Final
 
 from kvapi.v1 import cluster_pb2, etcd_pb2
+from kvcommon.credentials import TOKEN_FORM
 from kvnode.api.auth.authorizer import MethodAuthorizer
 from kvnode.codec.messages import KeyspaceStatus
 from kvnode.errors import (
@@ -90,7 +91,7 @@ async def move_leader(
     """Transfer the leadership of the keyspace's shard. This needs the same permission as the native call."""
     backend = session.backend
     found = await session.status()
-    authorizer = MethodAuthorizer(backend.authenticator, TRANSFER_LEADERSHIP)
+    authorizer = MethodAuthorizer(backend.authenticator, TRANSFER_LEADERSHIP, backend.keyspace)
     try:
         caller = authorizer.authenticate(session.connection, session.metadata, session.address)
     except KvnodeError as error:
@@ -126,31 +127,54 @@ async def _transfer(session: Session, found: KeyspaceStatus, to: str) -> None:
 async def authenticate(
     session: Session, request: etcd_pb2.EtcdAuthenticateRequest
 ) -> etcd_pb2.EtcdAuthenticateResponse:
-    """Check that the password is a token of the user, and return that token."""
+    """Return the token of a user's password. A token of that user is accepted as its password too."""
     backend = session.backend
-    if backend.authenticator.tls is None and not request.password.startswith("kvt_"):
-        raise KeyspaceError("this node does not use TLS, so it has no users", kind="auth_disabled")
-    as_user = replace(session, metadata=(("authorization", f"Bearer {request.password}"),), sender=None)
+    token = request.password
+    is_token = TOKEN_FORM.fullmatch(token) is not None
+    if not backend.authenticator.has_users(backend.keyspace):
+        if not is_token or backend.keyspace in backend.authenticator.ports:
+            raise KeyspaceError("this port has no users; connect without one", kind="auth_disabled")
+    user = f"{backend.keyspace}/{request.name}"
     try:
-        if as_user.caller().user != request.name or not request.name:
+        token = token if is_token else await _log_in(session, user, request.password)
+        as_user = replace(session, metadata=(("authorization", f"Bearer {token}"),), sender=None)
+        if as_user.caller().user not in (user, request.name) or not request.name:
             raise Unauthenticated("the token belongs to another user")
     except Unauthenticated as error:
-        raise KeyspaceError(
-            f"the password must be a token from: kvctl token new USER. {error.message}", kind="auth_failed"
-        ) from None
+        raise KeyspaceError(error.message, kind="auth_failed") from None
     header = etcd_pb2.EtcdResponseHeader(member_id=backend.member)
     with suppress(PermissionDenied):  # A user without a role in the keyspace can log in, but see nothing.
         header = library_header((await as_user.status()).header)
-    return etcd_pb2.EtcdAuthenticateResponse(header=header, token=request.password)
+    return etcd_pb2.EtcdAuthenticateResponse(header=header, token=token)
+
+
+async def _log_in(session: Session, user: str, password: str) -> str:
+    backend = session.backend
+    try:
+        known = backend.authenticator.password_for(user, session.connection, session.address)
+    except Unauthenticated as error:
+        raise backend.authorizer.audit_denial(error, session.address) from None
+    token = await backend.passwords.log_in(session.address.rpartition(":")[0], password, known)
+    if not token:
+        # An unknown name is not logged, because it may be a password in the wrong field.
+        why = (
+            f"wrong password for user {user}" if known else f"no such password in keyspace {backend.keyspace}"
+        )
+        backend.authorizer.audit_denial(Unauthenticated(why), session.address)
+        raise Unauthenticated(
+            "the user or the password is wrong; use a password from kvctl user password, or a token from "
+            "kvctl token new"
+        )
+    return token
 
 
 async def auth_status(
     session: Session, request: etcd_pb2.EtcdEmptyRequest
 ) -> etcd_pb2.EtcdAuthStatusResponse:
-    """Tell whether the node authenticates its clients."""
+    """Tell whether the port has users."""
     authenticator = session.backend.authenticator
     return etcd_pb2.EtcdAuthStatusResponse(
         header=library_header((await session.status()).header),
-        enabled=authenticator.tls is not None,
+        enabled=authenticator.has_users(session.backend.keyspace),
         authRevision=authenticator.rules.epoch + 1,
     )

@@ -34,7 +34,7 @@ from kvnode.runtime.work_queue import WorkQueue
 from kvnode.shard.budget import copy_cost
 from kvnode.shard.evaluate import check_lease_keys
 from kvnode.shard.keyspace.history import Keyspace
-from kvnode.shard.keyspace.leases import etcd_id_of, find_lease
+from kvnode.shard.keyspace.leases import check_migrated_lease, etcd_id_of, find_lease
 from kvnode.shard.replica import Replica
 from kvnode.types import Seconds
 from kvnode.watch.event_batch import ITERATION_BUDGET_US, Budget
@@ -72,6 +72,7 @@ class Handlers:
         expiry = replica.machine.expiry
         ttl_s = 0
         if lease := find_lease(expiry, keyspace, etcd_id, request):
+            check_migrated_lease(expiry, lease, request)
             granted_s = expiry.leases.active[lease].ttl_ms // 1000
             renewed = await self.lease_handlers.serve(kv_pb2.RenewRequest(leases=[lease]), context)
             ttl_s = 0 if renewed.ended else granted_s

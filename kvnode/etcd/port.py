@@ -102,7 +102,13 @@ async def announce(backend: Backend) -> None:
     This runs until it is cancelled, because the keyspace may be created, dropped or restored at any time.
     """
     while True:
-        own = KeyspaceEndpoint(node=backend.me, url=backend.url())
+        port = backend.authenticator.ports.get(backend.keyspace)
+        own = KeyspaceEndpoint(
+            node=backend.me,
+            url=backend.url(),
+            access=backend.authenticator.access_to(backend.keyspace),
+            requires_certificate=port is not None and port.requires_certificate,
+        )
         with suppress(KvnodeError):
             status = (await backend.call_as_node(KeyspaceRequest(describe=KeyspaceDescribe()))).status
             if status is not None and status.info is not None and own not in status.info.endpoints:
@@ -119,7 +125,7 @@ class Port:
         self.server = kvwire.server(options=SERVER_OPTIONS)
         self._http = HttpServer(backend.loop, Gateway(backend).serve)
         self.server.fallback = self._http.connect
-        self._tls = backend.authenticator.tls
+        self._tls = backend.authenticator.tls_of(backend.keyspace)
         self._credentials = kvwire.ServerCredentials(None, allow_plaintext=True)
         add_methods(self.server, backend)
 
@@ -136,7 +142,7 @@ class Port:
     def reload_tls(self) -> None:
         """Use the authenticator's current TLS settings for new connections."""
         before = self._tls
-        tls = self._tls = self._backend.authenticator.tls
+        tls = self._tls = self._backend.authenticator.tls_of(self._backend.keyspace)
         self._credentials.context = tls.etcd_context if tls else None
         self.server.header_filter = self._check_headers if tls else None
         if tls and before and tls.trusts_less_than(before):

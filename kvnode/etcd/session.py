@@ -35,6 +35,7 @@ from kvnode.runtime.response_memory import Claim, Sender
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.waiters import resolve
 from kvnode.security.authenticator import Authenticator
+from kvnode.security.passwords import PasswordHasher
 from kvnode.security.principal import Principal
 from kvnode.types import NodeName, Seconds
 from kvnode.watch.manager import WatchManager
@@ -66,6 +67,7 @@ class Backend:
     watches: WatchManager
     shards: ShardAdmin
     authenticator: Authenticator
+    passwords: PasswordHasher
 
     def __post_init__(self) -> None:
         self.loop = self.watches.loop
@@ -73,7 +75,7 @@ class Backend:
         self.member = member_id(self.me)
         self.envelope = KeyspaceRequest(keyspace=self.keyspace, member=self.member).encode()
         """The fields that all requests of the port share, serialized."""
-        self.authorizer = MethodAuthorizer(self.authenticator, KEYSPACE.path)
+        self.authorizer = MethodAuthorizer(self.authenticator, KEYSPACE.path, self.keyspace)
         self.tasks = BackgroundTasks(self.loop)
         """The work that outlasts its call."""
         self._guards: dict[str, KvGuard] = {}
@@ -81,7 +83,7 @@ class Backend:
     def guard(self, label: str, method: Method = KEYSPACE) -> KvGuard:
         """Return the guard for requests that metrics and traces show as the operation `etcd_LABEL`."""
         if label not in self._guards:
-            authorizer = MethodAuthorizer(self.authenticator, method.path)
+            authorizer = MethodAuthorizer(self.authenticator, method.path, self.keyspace)
             self._guards[label] = KvGuard(
                 self.authenticator, authorizer, method.labelled(f"etcd_{label}"), self.kv
             )

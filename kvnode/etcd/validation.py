@@ -86,7 +86,8 @@ def _check_settings(request: KeyspaceRequest) -> None:
         raise InvalidRequest(
             "size_bytes_max", f"is {retention.size_bytes_max}, but the history needs {HISTORY_SIZE_BYTES_MIN}"
         )
-    if request.announce is not None and len(request.announce.node + request.announce.url) > URL_SIZE_MAX:
+    endpoint = request.announce
+    if endpoint is not None and len(endpoint.node + endpoint.url + endpoint.access) > URL_SIZE_MAX:
         raise InvalidRequest("announce", f"has more than {URL_SIZE_MAX} characters")
 
 

@@ -265,7 +265,8 @@ _section("Security")
 CERTIFICATE_EXPIRES = _gauge(
     "kvnode_certificate_expires_seconds",
     'Time until a credential expires. The kind is "node", "authority", or a "user" certificate or '
-    '"token" that was used in the last ten minutes.',
+    '"token" that was used in the last ten minutes. For the kinds "port" and "client CA", `user` is the '
+    "keyspace.",
     "kind",
     "user",
 )

@@ -14,7 +14,7 @@ from kvcommon.credentials import NO_CREDENTIALS, Credentials
 from kvcommon.errors import InvalidArgument
 from kvnode.config.settings import Config, ConfigError
 from kvnode.security.authenticator import Authenticator
-from kvnode.security.tls_loader import load_tls
+from kvnode.security.tls_loader import load_port_tls, load_tls
 from kvnode.types import Seconds
 
 if TYPE_CHECKING:
@@ -34,7 +34,9 @@ class CertificateReloader:
         self._authenticator = authenticator
         self._on_change = on_change
         authenticator.configure(config.security, load_tls(config))
-        self._logged_urgency = Urgency.OK
+        for keyspace in config.etcd.cert_file:
+            authenticator.configure_port(load_port_tls(config, keyspace))
+        self._logged_urgency: dict[str, Urgency] = {}
         self.can_change = config.node.transport == "kvwire"
         """False with grpcio, whose asyncio server cannot change its certificates while it runs."""
 
@@ -68,25 +70,43 @@ class CertificateReloader:
 
         An error is logged only if it occurs twice in a row, because files are replaced one at a time.
         """
-        previous_error = ""
-        logged_error = ""
+        previous_errors: list[str] = []
+        logged_errors: list[str] = []
         while True:
             await asyncio.sleep(POLL_INTERVAL)
-            error = await self._reload_if_changed()
-            if error == previous_error != logged_error:
-                if logged_error := error:
+            errors = [await self._reload_if_changed()]
+            errors += [await self._reload_port_if_changed(name) for name in self._config.etcd.cert_file]
+            if errors == previous_errors != logged_errors:
+                logged_errors = errors
+                for error in filter(None, errors):
                     logger.error("cannot reload certificates; the previous ones stay in use", reason=error)
-            previous_error = error
+            previous_errors = errors
             self.log_expiry(time.time())
 
     def log_expiry(self, now: float) -> None:
-        """Log once when a certificate in the node's chain nears expiry, and again when that is critical."""
-        tls = self._authenticator.tls
-        urgency, warning = tls.expiry_warning(now) if tls else (Urgency.OK, "")
-        if urgency > self._logged_urgency:
-            log = logger.error if urgency is Urgency.CRITICAL else logger.warning
-            log("certificate expires soon", reason=warning)
-        self._logged_urgency = urgency
+        """Log once when a certificate of the node or a port nears expiry, and again when that is critical."""
+        for holder, (urgency, warning) in self._authenticator.expiry_warnings(now).items():
+            if urgency > self._logged_urgency.get(holder, Urgency.OK):
+                log = logger.error if urgency is Urgency.CRITICAL else logger.warning
+                log("certificate expires soon", reason=warning)
+            self._logged_urgency[holder] = urgency
+
+    async def _reload_port_if_changed(self, keyspace: str) -> str:
+        """Reload the files of a keyspace's port, which uses kvwire on every node. Return an error or ""."""
+        port = self._authenticator.ports[keyspace]
+        try:
+            if await asyncio.to_thread(port.read_files) == port.files:
+                return ""
+            new_port = await asyncio.to_thread(load_port_tls, self._config, keyspace)
+        except ConfigError as error:
+            return str(error)
+        now = time.time()
+        if port.is_valid(now) and not new_port.is_valid(now):
+            return f"the new certificate in etcd.cert_file.{keyspace} has expired or is not yet valid"
+        self._authenticator.configure_port(new_port)
+        self._on_change()
+        logger.info("certificates reloaded", keyspace=keyspace)
+        return ""
 
     async def _reload_if_changed(self) -> str:
         """Reload the certificates if their files have changed. Return an error message, or "" on success."""

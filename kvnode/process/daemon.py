@@ -333,9 +333,10 @@ class Process:
         return self._listener
 
     async def _fetch_access_rules(self) -> None:
-        if self._authenticator.tls is not None or self._authenticator.rules.epoch:
+        authenticator = self._authenticator
+        if authenticator.tls is not None or authenticator.ports or authenticator.rules.epoch:
             await self._node.membership.controller.exchange()
-        self._authenticator.has_current_rules = True
+        authenticator.has_current_rules = True
 
     def _on_map(self, cluster_map: ClusterMap) -> None:
         self._authenticator.apply_cluster_map(cluster_map)
@@ -388,6 +389,7 @@ class Process:
             log_worker=ThreadWorker("log", loop),
             store_worker=ThreadWorker("store", loop),
             catch_up_worker=ThreadWorker("catch-up", loop),
+            password_worker=ThreadWorker("passwords", loop),
             load_pages=PageLoader(store, loop, partial(ThreadWorker, "prefetch", loop)).load,
             transport=self._transport,
             wall_ms=system_wall_ms,

@@ -18,6 +18,12 @@ def covers(prefixes: tuple[bytes, ...], start: bytes, end: bytes | None) -> bool
     return any(bound is None or (end is not None and end <= bound) for bound in bounds)
 
 
+def _within(prefixes: tuple[bytes, ...], whole: bytes) -> tuple[bytes, ...]:
+    if whole.startswith(prefixes):
+        return (whole,)
+    return tuple(prefix for prefix in prefixes if prefix.startswith(whole))
+
+
 @dataclass(frozen=True, slots=True)
 class Permissions:
     """The combined permissions of a principal's roles.
@@ -35,6 +41,10 @@ class Permissions:
     def reads_between(self, start: bytes, end: bytes | None) -> bool:
         """Return True if [start, end) lies within one readable prefix. An `end` of None is unbounded."""
         return covers(self.read, start, end)
+
+    def within(self, whole: bytes) -> Permissions:
+        """Return only the permissions for the keys with the prefix `whole`."""
+        return Permissions(_within(self.read, whole), _within(self.write, whole))
 
     def reads_all_of(self, other: Permissions) -> bool:
         """Return True if these permissions allow reading every key that `other` allows."""

@@ -1,6 +1,7 @@
 """Role-based access control: pure functions that evaluate and change the users, roles and tokens.
 
-The access rules are stored in the cluster map.
+The access rules are stored in the cluster map. A user `KEYSPACE/NAME` belongs to one keyspace, and no role
+gives it a permission outside of it (invariant 27).
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from operator import attrgetter
 from typing import Any
 
 from kvapi.v1.access_pb2 import (
+    AccessPassword,
     AccessRole,
     AccessRules,
     AccessToken,
@@ -17,7 +19,8 @@ from kvapi.v1.access_pb2 import (
     ChangeAccessRequest,
     UserNames,
 )
-from kvcommon.lease_ids import OWNER_MAX
+from kvcommon.keyspaces import NAME_PATTERN, prefix_of
+from kvcommon.lease_ids import MIGRATED_OWNER, OWNER_MAX
 from kvnode import limits
 from kvnode.errors import ChangeRefused, InvalidRequest, PermissionDenied
 from kvnode.security.principal import ALL, Permissions
@@ -32,8 +35,21 @@ SIZE_BYTES_MAX = 256 * 1024
 """
 EXPIRED_KEPT_MS = 30 * 86_400_000
 """An expired token is kept at least this long, so that the error can say "expired" instead of "unknown"."""
+EXPIRES_MS_MAX = 221_845_391_999_999
+"""The latest expiry of a token, which is before the year 9000."""
+ETCD_NAME_SIZE_MAX = 128
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,62}")
-_YEAR_9000_MS = 221_845_392_000_000
+
+
+def keyspace_of(user: str) -> str:
+    """Return the keyspace to which a user belongs, or "" for a user of the whole cluster."""
+    keyspace, slash, _ = user.partition("/")
+    return keyspace if slash else ""
+
+
+def password_of(rules: AccessRules, user: str) -> AccessToken | None:
+    """Return the token that stands for the user's password, or None."""
+    return next((token for token in rules.tokens if token.from_password and token.user == user), None)
 
 
 def user_of(rules: AccessRules, name: str) -> AccessUser | None:
@@ -42,8 +58,13 @@ def user_of(rules: AccessRules, name: str) -> AccessUser | None:
 
 
 def permissions_of(rules: AccessRules, user: AccessUser) -> Permissions:
-    """Return the union of the permissions of the user's roles."""
-    roles = [role for role in (ADMIN_ROLE, *rules.roles) if role.name in user.roles]
+    """Return the union of the permissions of the user's roles, within the user's keyspace if it has one."""
+    granted = _union([role for role in (ADMIN_ROLE, *rules.roles) if role.name in user.roles])
+    keyspace = keyspace_of(user.name)
+    return granted.within(prefix_of(keyspace)) if keyspace else granted
+
+
+def _union(roles: list[AccessRole]) -> Permissions:
     if any(role.admin for role in roles):
         return Permissions(ALL, ALL, operate=True, admin=True)
     write = {prefix for role in roles for prefix in role.write}
@@ -150,7 +171,7 @@ def _numbers_in_use(rules: AccessRules) -> set[int]:
 
 def _next_number(rules: AccessRules, taken: set[int]) -> int:
     """Allocate a user number. Numbers are reused as late as possible, because old leases may still exist."""
-    taken.add(rules.last_number)
+    taken.update((rules.last_number, MIGRATED_OWNER))
     while rules.last_number in taken:
         rules.last_number = rules.last_number % OWNER_MAX + 1
     return rules.last_number
@@ -162,11 +183,31 @@ def _delete_user(rules: AccessRules, name: str) -> None:
     _replace(rules.tokens, "user", name)
 
 
+def _set_password(rules: AccessRules, request: AccessPassword) -> None:
+    if not keyspace_of(request.user) or user_of(rules, request.user) is None:
+        raise InvalidRequest(
+            "set_password.user",
+            f"no keyspace has the user {request.user[:200]!r}, and other users have no password; create it "
+            "with: kvctl user set KEYSPACE/NAME ROLE",
+        )
+    if (former := password_of(rules, request.user)) is not None:
+        if former.id == request.same_as:
+            return
+        _revoke_token(rules, former.id)
+    _store_token(rules, request.token)
+
+
 def _add_token(rules: AccessRules, token: AccessToken) -> None:
+    if token.from_password or token.salt:
+        raise InvalidRequest("add_token", "must not stand for a password; use set_password")
+    _store_token(rules, token)
+
+
+def _store_token(rules: AccessRules, token: AccessToken) -> None:
     if (
         not re.fullmatch("[0-9a-f]{12}", token.id)
         or len(token.sha256) != 32
-        or not 0 < token.expires_ms < _YEAR_9000_MS
+        or not 0 < token.expires_ms <= EXPIRES_MS_MAX
     ):
         raise InvalidRequest(
             "add_token", "must have an id of 12 hexadecimal digits, a SHA-256 hash and an expiry time"
@@ -190,9 +231,13 @@ def _check_name(field: str, name: str) -> None:
             "the built-in admin user and role cannot be changed; to invalidate an admin certificate, run "
             "kvctl cert rotate"
         )
-    if not _NAME.fullmatch(name):
+    keyspace, _, rest = name.partition("/")
+    is_etcd_name = 0 < len(rest) <= ETCD_NAME_SIZE_MAX and rest.isprintable()
+    if not _NAME.fullmatch(name) and not (is_etcd_name and NAME_PATTERN.fullmatch(keyspace)):
         raise InvalidRequest(
-            field, "must be 1 to 63 letters, digits, '_', '.', '@' or '-', and begin with a letter or digit"
+            field,
+            "must be 1 to 63 letters, digits, '_', '.', '@' or '-', and begin with a letter or digit; or it "
+            f"must be a keyspace's name, '/', and 1 to {ETCD_NAME_SIZE_MAX} printable characters",
         )
 
 
@@ -211,6 +256,7 @@ _CHANGES: dict[str, Any] = {
     "set_user": _set_user,
     "resume_users": _resume_users,
     "delete_user": _delete_user,
+    "set_password": _set_password,
     "add_token": _add_token,
     "revoke_token": _revoke_token,
 }

@@ -27,6 +27,8 @@ from kvnode.config.settings import Config, ConfigError, Security
 NAME_SIZE_MAX = 200
 """The maximum number of characters that an error quotes from a caller's certificate."""
 CERTIFICATE_LABELS = {"node": "the node certificate", "authority": "the CA certificate"}
+ETCD_PROTOCOLS = ("http/1.1", "h2")
+"""gRPC clients offer only h2. Clients that offer both, such as curl, want the JSON gateway."""
 
 
 def peer_credentials(own: Credentials, settings: Security) -> Credentials:
@@ -37,7 +39,34 @@ def peer_credentials(own: Credentials, settings: Security) -> Credentials:
     return replace(own, trust_domain=settings.trust_domain if settings.trust_domain_required else "")
 
 
-class Tls:
+class TrustedAuthorities:
+    """The CAs with which a port verifies its clients."""
+
+    def __init__(self, authorities: list[Certificate]) -> None:
+        self.authorities = authorities
+        self._needs_handshake: dict[bytes, bool] = {}
+
+    def trusts_less_than(self, before: TrustedAuthorities) -> bool:
+        """Return True if a CA that `before` trusted has been removed."""
+        return not {item.parsed for item in before.authorities} <= {item.parsed for item in self.authorities}
+
+    def needs_new_handshake(self, connection: Mapping[str, Sequence[bytes]]) -> bool:
+        """Return True if no trusted CA directly issued the connection's certificate.
+
+        Only a new handshake can show whether such a certificate is still trusted.
+        """
+        for pem in connection.get("x509_pem_cert", ()):
+            if pem not in self._needs_handshake:
+                self._needs_handshake[pem] = True
+                with contextlib.suppress(ValueError):
+                    self._needs_handshake[pem] = not any(
+                        map(read_certificates(pem)[0].is_issued_by, self.authorities)
+                    )
+            return self._needs_handshake[pem]
+        return False
+
+
+class Tls(TrustedAuthorities):
     """A node's private key, certificate and trusted CAs, verified the way its peers verify them."""
 
     def __init__(self, config: Config) -> None:
@@ -56,14 +85,12 @@ class Tls:
             own.check_transport(config.node.transport)
             _check_issuer_keys(own, config.node.transport)
             self._chain = read_certificates(own.cert_chain)
-            self.authorities = read_certificates(own.ca_certs)
+            super().__init__(read_certificates(own.ca_certs))
             _check_names(self._chain[0], name)
             self.for_peers = peer_credentials(own, config.security)
             _check_trust_domain(self._chain[0], name, config.security)
-            self.context = _server_context(own)
-            self.etcd_context = _server_context(own)
-            # gRPC clients offer only h2. Clients that offer both, such as curl, want the JSON gateway.
-            self.etcd_context.set_alpn_protocols(["http/1.1", "h2"])
+            self.context = server_context(own.private_key, own.cert_chain, own.ca_certs, ["h2"])
+            self.etcd_context = server_context(own.private_key, own.cert_chain, own.ca_certs, ETCD_PROTOCOLS)
             for server_name in (ANY_NODE, f"{name}.{ANY_NODE}"):
                 self._test_handshake(server_name)
             if not own_authorities(self._chain, self.authorities):
@@ -87,7 +114,6 @@ class Tls:
         self.issuers = cluster_authorities(self._chain, self.authorities)
         """The CAs whose certificates are accepted without a trust domain. The first is the node's own issuer.
         """
-        self._needs_handshake: dict[bytes, bool] = {}
 
     def expiries(self, now: float) -> dict[str, Expiry]:
         """Return the expiries of the "node" certificate and of the most urgent "authority" in its chain.
@@ -151,32 +177,17 @@ class Tls:
             with contextlib.suppress(ssl.SSLWantReadError):
                 side.do_handshake()
 
-    def trusts_less_than(self, before: Tls) -> bool:
-        """Return True if a CA that `before` trusted has been removed."""
-        return not {item.parsed for item in before.authorities} <= {item.parsed for item in self.authorities}
 
-    def needs_new_handshake(self, connection: Mapping[str, Sequence[bytes]]) -> bool:
-        """Return True if no trusted CA directly issued the connection's certificate.
-
-        Only a new handshake can show whether such a certificate is still trusted.
-        """
-        for pem in connection.get("x509_pem_cert", ()):
-            if pem not in self._needs_handshake:
-                self._needs_handshake[pem] = True
-                with contextlib.suppress(ValueError):
-                    self._needs_handshake[pem] = not any(
-                        map(read_certificates(pem)[0].is_issued_by, self.authorities)
-                    )
-            return self._needs_handshake[pem]
-        return False
-
-
-def _server_context(own: Credentials) -> ssl.SSLContext:
-    context = kvwire.ssl_server_credentials([(own.private_key, own.cert_chain)], own.ca_certs).context
+def server_context(
+    key: bytes, chain: bytes, client_cas: bytes | None, protocols: Sequence[str]
+) -> ssl.SSLContext:
+    """Return a server's TLS context. With `client_cas`, it asks for a certificate and verifies it."""
+    context = kvwire.ssl_server_credentials([(key, chain)], client_cas).context
     assert context is not None
-    # A client with a token needs no certificate. Session resumption is disabled, because it would skip the
-    # verification of the client's certificate.
-    context.verify_mode = ssl.CERT_OPTIONAL
+    context.set_alpn_protocols(protocols)
+    # A health check or a client with a token needs no certificate. Session resumption is disabled, because it
+    # would skip the verification of the client's certificate.
+    context.verify_mode = ssl.CERT_OPTIONAL if client_cas else ssl.CERT_NONE
     context.num_tickets = 0
     context.options |= ssl.OP_NO_TICKET
     return context

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from kvnode.config.settings import Config
 
 if TYPE_CHECKING:
+    from kvnode.security.port_tls import PortTls
     from kvnode.security.tls import Tls
 
 
@@ -17,3 +18,10 @@ def load_tls(config: Config) -> Tls | None:
     from kvnode.security.tls import Tls
 
     return Tls(config)
+
+
+def load_port_tls(config: Config, keyspace: str) -> PortTls:
+    """Return the TLS configuration of a port in `etcd.cert_file`. Raise `ConfigError` if it is unusable."""
+    from kvnode.security.port_tls import PortTls
+
+    return PortTls(config.etcd, keyspace)

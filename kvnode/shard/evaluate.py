@@ -68,13 +68,14 @@ def prefix_interval(prefix: bytes) -> Interval:
     return Interval(prefix, stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else None)
 
 
-def check_lease_keys(expiry: Expiry, lease: int, prefixes: list[bytes]) -> None:
+def check_lease_keys(expiry: Expiry, lease: int, prefixes: list[bytes]) -> int:
     """Raise `PermissionDenied` if there are prefixes, and a key of the lease has none of them.
 
-    Another user may have attached keys that the lease's owner may not list or delete (invariant 27).
+    Another user may have attached keys that the lease's owner may not list or delete (invariant 27). Return
+    the number of index lookups.
     """
     if not prefixes:
-        return
+        return 0
     key = next(expiry.keys_of(lease), None)
     seeks = 0
     for prefix in sorted(prefixes):
@@ -86,9 +87,10 @@ def check_lease_keys(expiry: Expiry, lease: int, prefixes: list[bytes]) -> None:
             key = None if end is None else next(expiry.keys_of(lease, end), None)
     if key is not None:
         raise PermissionDenied(
-            "the lease has a key outside the caller's permissions, so the caller may neither revoke the "
-            "lease nor list its keys; let it expire, or ask a user who has permission for all its keys"
+            "the lease has a key outside the caller's permissions, so the caller may not make this request; "
+            "let the lease expire, or ask a user who has permission for all its keys"
         )
+    return seeks + 1
 
 
 def written_keys(operations: Operations, sequence_suffix: bytes = b"") -> list[bytes]:

@@ -200,6 +200,7 @@ class SimNode:
             log_worker=self.log_worker,
             store_worker=self.store_worker,
             catch_up_worker=loop.worker(),
+            password_worker=loop.worker(),
             load_pages=lambda pages: prefetch_worker.submit(self.store.load, pages),
             transport=world.network.endpoint(self.name),
             wall_ms=self.wall_ms,

@@ -120,7 +120,11 @@ def test_every_setting_is_documented_with_a_variable_and_a_flag_that_work(site: 
                 node, value = next(iter(value.items()), ("n2", "127.0.0.1:7402"))
                 variable, flag = variable.replace("NAME", node.upper()), flag.replace("NAME", node)
             given = "" if name == "otlp_headers" else str(value)
-            needed = {"KVNODE_ETCD__LISTEN__N2": given} if path == "etcd.advertise" else {}
+            given = "users" if path == "etcd.access" else given
+            port = ("listen", "cert_file", "key_file") if section == "etcd" else ()
+            needed = {
+                f"KVNODE_ETCD__{other.upper()}__N2": "127.0.0.1:7402" for other in port if other != name
+            }
             _, origins = Config.load_with_origins(None, {}, {variable: given, **needed}, "local")
             assert variable in origins.origin(path)
             _, origins = Config.load_with_origins(None, split_settings([flag, given])[1], needed, "local")

@@ -138,6 +138,7 @@ class InMemoryCluster:
             log_worker=self.loop.worker(),
             store_worker=self.loop.worker(),
             catch_up_worker=self.loop.worker(),
+            password_worker=self.loop.worker(),
             load_pages=lambda pages: self.loop.create_future(),
             transport=transport,
             wall_ms=lambda: EPOCH_MS + int(self.loop.time() * 1000),

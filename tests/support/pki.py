@@ -47,8 +47,12 @@ class Issued:
         *,
         is_intermediate: bool = False,
         trust_domain: str = "",
+        names: list[x509.GeneralName] | None = None,
     ) -> None:
-        """Issue a certificate for the node "n1" or "n2", a user or a CA. The times are relative to now."""
+        """Issue a certificate for the node "n1" or "n2", a user or a CA. The times are relative to now.
+
+        `names` replaces the subject alternative names that kvctl would give the holder.
+        """
         self.key = KEYS[key_type]()
         self.issuer = issuer or self
         self.subject = x509.Name.from_rfc4514_string(f"CN={name}")
@@ -67,8 +71,9 @@ class Issued:
         draft = draft.add_extension(self.key_id, critical=False)
         issuer_key_id = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(self.issuer.key_id)
         draft = draft.add_extension(issuer_key_id, critical=False)
-        if not is_authority:
+        if names is None and not is_authority:
             names = alternative_names("node" if name in ("n1", "n2") else "user", name, (), trust_domain)
+        if names:
             draft = draft.add_extension(x509.SubjectAlternativeName(names), critical=False)
         is_edwards = isinstance(self.issuer.key, ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey)
         self.certificate = draft.sign(self.issuer.key, None if is_edwards else hashes.SHA256())

@@ -46,7 +46,7 @@ def secured(
         yield cluster, authority
 
 
-def kvctl(cluster: Playground, *arguments: object, exit_code: int = 0) -> Any:
+def kvctl(cluster: Playground, *arguments: object, exit_code: int = 0, stdin: str | None = None) -> Any:
     """Run kvctl, check its exit code, and return its JSON output or error."""
     command = [
         sys.executable,
@@ -58,6 +58,6 @@ def kvctl(cluster: Playground, *arguments: object, exit_code: int = 0) -> Any:
         "--dir",
         str(cluster.directory),
     ]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=90, check=False)
+    done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=90, check=False)
     assert done.returncode == exit_code, f"{arguments}: {done.returncode} {done.stdout} {done.stderr}"
     return json.loads(done.stdout or done.stderr)

@@ -34,18 +34,34 @@ class AccessUser(_message.Message):
     def __init__(self, name: _Optional[str] = ..., roles: _Optional[_Iterable[str]] = ..., number: _Optional[int] = ..., suspended: bool = ..., first_number: _Optional[int] = ...) -> None: ...
 
 class AccessToken(_message.Message):
-    __slots__ = ("id", "user", "sha256", "expires_ms", "created_ms")
+    __slots__ = ("id", "user", "sha256", "expires_ms", "created_ms", "salt", "from_password")
     ID_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
     SHA256_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_MS_FIELD_NUMBER: _ClassVar[int]
     CREATED_MS_FIELD_NUMBER: _ClassVar[int]
+    SALT_FIELD_NUMBER: _ClassVar[int]
+    FROM_PASSWORD_FIELD_NUMBER: _ClassVar[int]
     id: str
     user: str
     sha256: bytes
     expires_ms: int
     created_ms: int
-    def __init__(self, id: _Optional[str] = ..., user: _Optional[str] = ..., sha256: _Optional[bytes] = ..., expires_ms: _Optional[int] = ..., created_ms: _Optional[int] = ...) -> None: ...
+    salt: bytes
+    from_password: bool
+    def __init__(self, id: _Optional[str] = ..., user: _Optional[str] = ..., sha256: _Optional[bytes] = ..., expires_ms: _Optional[int] = ..., created_ms: _Optional[int] = ..., salt: _Optional[bytes] = ..., from_password: bool = ...) -> None: ...
+
+class AccessPassword(_message.Message):
+    __slots__ = ("user", "password", "token", "same_as")
+    USER_FIELD_NUMBER: _ClassVar[int]
+    PASSWORD_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    SAME_AS_FIELD_NUMBER: _ClassVar[int]
+    user: str
+    password: str
+    token: AccessToken
+    same_as: str
+    def __init__(self, user: _Optional[str] = ..., password: _Optional[str] = ..., token: _Optional[_Union[AccessToken, _Mapping]] = ..., same_as: _Optional[str] = ...) -> None: ...
 
 class AccessRules(_message.Message):
     __slots__ = ("epoch", "roles", "users", "tokens", "last_number")
@@ -88,7 +104,7 @@ class ListAccessResponse(_message.Message):
     def __init__(self, rules: _Optional[_Union[AccessRules, _Mapping]] = ...) -> None: ...
 
 class ChangeAccessRequest(_message.Message):
-    __slots__ = ("set_role", "delete_role", "set_user", "delete_user", "add_token", "revoke_token", "resume_users")
+    __slots__ = ("set_role", "delete_role", "set_user", "delete_user", "add_token", "revoke_token", "resume_users", "set_password")
     SET_ROLE_FIELD_NUMBER: _ClassVar[int]
     DELETE_ROLE_FIELD_NUMBER: _ClassVar[int]
     SET_USER_FIELD_NUMBER: _ClassVar[int]
@@ -96,6 +112,7 @@ class ChangeAccessRequest(_message.Message):
     ADD_TOKEN_FIELD_NUMBER: _ClassVar[int]
     REVOKE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     RESUME_USERS_FIELD_NUMBER: _ClassVar[int]
+    SET_PASSWORD_FIELD_NUMBER: _ClassVar[int]
     set_role: AccessRole
     delete_role: str
     set_user: AccessUser
@@ -103,7 +120,8 @@ class ChangeAccessRequest(_message.Message):
     add_token: AccessToken
     revoke_token: str
     resume_users: UserNames
-    def __init__(self, set_role: _Optional[_Union[AccessRole, _Mapping]] = ..., delete_role: _Optional[str] = ..., set_user: _Optional[_Union[AccessUser, _Mapping]] = ..., delete_user: _Optional[str] = ..., add_token: _Optional[_Union[AccessToken, _Mapping]] = ..., revoke_token: _Optional[str] = ..., resume_users: _Optional[_Union[UserNames, _Mapping]] = ...) -> None: ...
+    set_password: AccessPassword
+    def __init__(self, set_role: _Optional[_Union[AccessRole, _Mapping]] = ..., delete_role: _Optional[str] = ..., set_user: _Optional[_Union[AccessUser, _Mapping]] = ..., delete_user: _Optional[str] = ..., add_token: _Optional[_Union[AccessToken, _Mapping]] = ..., revoke_token: _Optional[str] = ..., resume_users: _Optional[_Union[UserNames, _Mapping]] = ..., set_password: _Optional[_Union[AccessPassword, _Mapping]] = ...) -> None: ...
 
 class UserNames(_message.Message):
     __slots__ = ("names",)

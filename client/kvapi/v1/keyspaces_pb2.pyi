@@ -30,12 +30,16 @@ class KeyspaceRetention(_message.Message):
     def __init__(self, age_ms: _Optional[int] = ..., revisions: _Optional[int] = ..., size_bytes_max: _Optional[int] = ...) -> None: ...
 
 class KeyspaceEndpoint(_message.Message):
-    __slots__ = ("node", "url")
+    __slots__ = ("node", "url", "access", "requires_certificate")
     NODE_FIELD_NUMBER: _ClassVar[int]
     URL_FIELD_NUMBER: _ClassVar[int]
+    ACCESS_FIELD_NUMBER: _ClassVar[int]
+    REQUIRES_CERTIFICATE_FIELD_NUMBER: _ClassVar[int]
     node: str
     url: str
-    def __init__(self, node: _Optional[str] = ..., url: _Optional[str] = ...) -> None: ...
+    access: str
+    requires_certificate: bool
+    def __init__(self, node: _Optional[str] = ..., url: _Optional[str] = ..., access: _Optional[str] = ..., requires_certificate: bool = ...) -> None: ...
 
 class KeyspaceInfo(_message.Message):
     __slots__ = ("name", "state", "retention", "created", "revision", "compacted", "oldest_revision", "oldest_ordinal", "keys", "size_bytes", "history_size_bytes", "endpoints", "dropped_up_to", "skips_at_promotion")

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import getpass
 import hashlib
 import secrets
 import time
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
-from kvctl.cli.errors import ExitCode, not_found
+from kvctl.cli.errors import ExitCode, not_found, usage
 from kvctl.cli.format import time_text
 from kvctl.cli.options import SECURITY, Context, app, command, command_group
 from kvctl.cli.output import Notice, Part, Result
+from kvctl.cli.stdio import read_input, standard_input
 from kvctl.cli.table import Table
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the role or user.")]
@@ -161,8 +164,44 @@ def set_user(
         list[str], typer.Argument(metavar="ROLE...", help="The complete list of the user's roles.")
     ],
 ) -> Result:
-    """Create a user, or replace the user's roles."""
+    """Create a user, or replace the user's roles.
+
+    A user KEYSPACE/NAME logs in as NAME on that keyspace's port, and can use nothing outside the keyspace.
+    """
     return _change(context, f"user {name} has {', '.join(roles)}", set_user={"name": name, "roles": roles})
+
+
+@command(users, "password")
+def set_password(
+    context: Context,
+    name: Annotated[str, typer.Argument(metavar="KEYSPACE/NAME", help="A user of a keyspace.")],
+    file: Annotated[
+        Path | None, typer.Option("--file", metavar="FILE", help="Read the password from this file.")
+    ] = None,
+) -> Result:
+    """Set the password with which a user logs in on its keyspace's port.
+
+    The password is read from a prompt, or from standard input if that is not a terminal. A final line break
+    is ignored. A different password ends the user's earlier logins.
+    """
+    return _change(
+        context,
+        f"user {name} has this password",
+        set_password={"user": name, "password": _read_password(file)},
+    )
+
+
+def _read_password(file: Path | None) -> str:
+    if file is None and standard_input().isatty():
+        password = getpass.getpass("Password: ")
+        if getpass.getpass("Repeat the password: ") != password:
+            raise usage("the passwords differ; nothing was changed")
+        return password
+    try:
+        text = (read_input() if file is None else file.read_bytes()).decode()
+    except UnicodeDecodeError:
+        raise usage("the password is not UTF-8 text") from None
+    return text.removesuffix("\n").removesuffix("\r")
 
 
 @command(users, "delete")
@@ -239,10 +278,18 @@ def revoke_token(
 
 @command(tokens, "list", "ls")
 def list_tokens(context: Context) -> Result:
-    """List the tokens, without their secrets."""
+    """List the tokens, without their secrets.
+
+    Each password has one token. Revoking it removes the password.
+    """
     found = _call_access(context, "ListAccess").rules.tokens
-    table = Table(
-        ["token", "user", "expires"], [[token.id, token.user, time_text(token.expires_ms)] for token in found]
-    )
-    data = [{"id": token.id, "user": token.user, "expires_ms": token.expires_ms} for token in found]
+    rows = [
+        [token.id, token.user, "with the password" if token.from_password else time_text(token.expires_ms)]
+        for token in found
+    ]
+    table = Table(["token", "user", "expires"], rows)
+    data = [
+        {"id": token.id, "user": token.user, "expires_ms": token.expires_ms, "password": token.from_password}
+        for token in found
+    ]
     return Result({"tokens": data}, [table if found else "no tokens"])

@@ -35,8 +35,10 @@ UNAUTHENTICATED_SIZE_BYTES_MAX: Final = 1_024
 class MethodAuthorizer:
     """Applies the `MethodPolicy` of one method."""
 
-    def __init__(self, authenticator: Authenticator, path: str) -> None:
+    def __init__(self, authenticator: Authenticator, path: str, keyspace: str = "") -> None:
+        """Authorize the calls on the port of `keyspace`, or on the node's own port if that is empty."""
         self._authenticator = authenticator
+        self._keyspace = keyspace
         self.path = path
         self.policy = POLICIES.get(path, DENY_ALL)
         self.runs_to_completion = bool(self.policy.permission) and self.policy.audited == CHANGE
@@ -51,7 +53,7 @@ class MethodAuthorizer:
 
         Raise the errors of `Authenticator.authenticate`, or that of `policy.denied`.
         """
-        caller = self._authenticator.authenticate(connection, metadata, peer)
+        caller = self._authenticator.authenticate(connection, metadata, peer, self._keyspace)
         right = self.policy.permission
         if right and not getattr(caller.permissions, right, False):
             raise policy.denied(caller, f"call {self.path[1:]}: {policy.REQUIREMENTS[right]}")

@@ -45,6 +45,8 @@ def describe(request: Any) -> str | None:
     if isinstance(request, access_pb2.ChangeAccessRequest) and request.HasField("add_token"):
         request = access_pb2.ChangeAccessRequest(add_token=request.add_token)
         request.add_token.ClearField("sha256")
+    if isinstance(request, access_pb2.ChangeAccessRequest) and request.HasField("set_password"):
+        request = access_pb2.ChangeAccessRequest(set_password={"user": request.set_password.user})
     text = TOKEN_FORM.sub(r"kvt_\1", text_format.MessageToString(request, as_one_line=True))
     if isinstance(request, cluster_pb2.ChangeMembersRequest):
         return redact_message(text[:MEMBERS_CHANGE_SIZE_MAX])

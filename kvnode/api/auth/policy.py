@@ -242,6 +242,8 @@ def _keyspace(caller: Principal, request: KeyspaceRequest) -> None:
         request.allowed_prefixes = _allowed_prefixes(prefix, permissions.read)
     elif request.lease_revoke is not None:  # Native puts may have attached keys outside the keyspace.
         request.allowed_prefixes = _allowed_prefixes(b"", permissions.write)
+    elif request.lease_keep_alive is not None or footprint.attaches_keys:
+        request.allowed_prefixes = _allowed_prefixes(prefix, permissions.write)
     # The id may be that of an ended lease, whose holder would take the new lease for its own (invariant 19).
     if request.lease_grant is not None and request.lease_grant.ID and request.own_leases_only:
         raise denied(

@@ -8,7 +8,7 @@ from typing import Final, Protocol
 
 from kvcommon.key_text import quote_key
 from kvcommon.keyspaces import prefix_of
-from kvcommon.lease_ids import OWNER_MAX
+from kvcommon.lease_ids import MIGRATED_OWNER, OWNER_MAX
 from kvnode import limits
 from kvnode.codec.messages import (
     EtcdHeaderResponse,
@@ -192,7 +192,8 @@ class KeyspaceEntry:
                 f"{limits.LEASES_PER_SHARD_MAX} leases are active in the shard, which is the maximum"
             )
         ttl_s = min(max(grant.TTL, LEASE_TTL_S_MIN), limits.KEYSPACE_LEASE_TTL_S_MAX)
-        lease = lease or lease_id(machine.generation, self._index, request.shard, request.owner & OWNER_MAX)
+        owner = MIGRATED_OWNER if request.importing else request.owner & OWNER_MAX
+        lease = lease or lease_id(machine.generation, self._index, request.shard, owner)
         expiry.grant_named(lease, name, ttl_s * 1000)
         if request.importing:
             suspend_lease(expiry, lease)

@@ -51,7 +51,7 @@ from kvnode.shard.budget import (
 from kvnode.shard.evaluate import Write
 from kvnode.shard.expiry import Expiry
 from kvnode.shard.keyspace.history import Keyspace
-from kvnode.shard.keyspace.leases import usable_lease
+from kvnode.shard.keyspace.leases import check_migrated_lease, usable_lease
 from kvnode.shard.keyspace.requests import NO_END, bounds_of
 from kvnode.shard.keyspace.view import SLICE_COST, Overlay, Rows, View, live
 from kvnode.shard.row_layout import RowSet
@@ -228,7 +228,9 @@ class Evaluation:
                 kind="key_not_found",
             )
         if put.lease:
-            usable_lease(self._expiry, keyspace, put.lease, self._request)
+            lease = usable_lease(self._expiry, keyspace, put.lease, self._request)
+            lookups = check_migrated_lease(self._expiry, lease, self._request)
+            self._rows.meter.total += lookups * _OPERATION_COST
 
     def _put(self, put: EtcdPutRequest, response: EtcdPutResponse) -> None:
         keyspace = self._keyspace

@@ -6,10 +6,11 @@ A keyspace's lease is therefore a native lease with a name, which is the keyspac
 
 from __future__ import annotations
 
-from kvcommon.lease_ids import OWNER_SHIFT
+from kvcommon.lease_ids import MIGRATED_OWNER, OWNER_SHIFT
 from kvnode import limits
 from kvnode.codec.messages import KeyspaceRequest
 from kvnode.errors import KeyspaceError, PermissionDenied
+from kvnode.shard.evaluate import check_lease_keys
 from kvnode.shard.expiry import Expiry
 from kvnode.shard.keyspace.history import Keyspace
 
@@ -50,16 +51,32 @@ def suspend_lease(expiry: Expiry, lease: int) -> None:
 
 
 def find_lease(expiry: Expiry, keyspace: Keyspace, etcd_id: int, request: KeyspaceRequest) -> int:
-    """Return the native id of an active lease, or 0. Raise `PermissionDenied` if another user owns it."""
+    """Return the native id of an active lease, or 0. Raise `PermissionDenied` if another user owns it.
+
+    A migrated lease has no owner, so its keys must be checked against the request's `allowed_prefixes`.
+    """
     lease = expiry.names.by_name.get(lease_name(keyspace, etcd_id), 0)
     if lease not in expiry.leases.active:
         return 0
-    if request.own_leases_only and lease >> OWNER_SHIFT != request.owner:
+    owner = lease >> OWNER_SHIFT
+    is_checked_by_keys = owner == MIGRATED_OWNER and len(request.allowed_prefixes) > 0
+    if request.own_leases_only and owner != request.owner and not is_checked_by_keys:
         raise PermissionDenied(
             f"lease {etcd_id} of keyspace {request.keyspace} belongs to another user; using it requires "
             "write permission for the whole keyspace"
         )
     return lease
+
+
+def check_migrated_lease(expiry: Expiry, lease: int, request: KeyspaceRequest) -> int:
+    """Raise `PermissionDenied` if a lease is migrated and has a key that the caller may not write.
+
+    The caller could otherwise keep another user's keys alive, or attach a key that keeps that user from using
+    the lease (invariant 27). Return the number of index lookups.
+    """
+    if lease >> OWNER_SHIFT != MIGRATED_OWNER:
+        return 0
+    return check_lease_keys(expiry, lease, request.allowed_prefixes)
 
 
 def usable_lease(expiry: Expiry, keyspace: Keyspace, etcd_id: int, request: KeyspaceRequest) -> int:

@@ -49,9 +49,11 @@ class Footprint:
         self.reads: list[Interval] = []
         self.puts: list[bytes] = []
         self.deletes: list[Interval] = []
+        self.attaches_keys = False
         for operation in operations_of(request):
             if (put := operation.request_put) is not None:
                 self.puts.append(self.prefix + put.key)
+                self.attaches_keys = self.attaches_keys or put.lease != 0
             elif (read := operation.request_range) is not None:
                 self.reads.append(self._interval(read.key, read.range_end))
             elif (delete := operation.request_delete_range) is not None:

@@ -38,6 +38,7 @@ def make_injector(
         log_worker=nothing,
         store_worker=nothing,
         catch_up_worker=nothing,
+        password_worker=nothing,
         load_pages=nothing,
         transport=nothing,
         wall_ms=lambda: WALL_MS + round(loop.time() * 1000),

@@ -1,0 +1,95 @@
+"""Derives tokens from the passwords of etcd's clients, off the event loop and at a bounded cost.
+
+The secret of such a token is the scrypt hash of the password (RFC 7914). The cluster stores the salt and the
+token's SHA-256 hash, so every node accepts the token, and it ends as any other token does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import hmac
+import random
+from collections import Counter
+from typing import Final
+
+from kvapi.v1.access_pb2 import AccessToken
+from kvnode.errors import Overloaded
+from kvnode.runtime.worker import Worker
+from kvnode.security.rbac import EXPIRES_MS_MAX
+from kvnode.types import Seconds
+
+PASSWORD_SIZE_BYTES_MAX: Final = 512
+SALT_SIZE_BYTES: Final = 16
+SCRYPT_COST: Final = 2**14
+"""One hash takes 16 MiB, and about as long as etcd's bcrypt. Another value would invalidate all passwords."""
+WRONG_PASSWORD_PAUSE: Final[Seconds] = 0.1
+"""No password is checked for this long after a wrong one, so that guessing cannot occupy a core."""
+WAITING_PER_HOST_MAX: Final = 128
+WAITING_MAX: Final = 1_024
+"""Beyond this, only a host without a waiting login is admitted."""
+_NO_PASSWORD: Final = AccessToken(salt=bytes(SALT_SIZE_BYTES))
+"""Stands in for a missing password, so that the time of a login does not reveal which users exist."""
+
+
+def _derive(password: str, known: AccessToken) -> str:
+    secret = hashlib.scrypt(password.encode(), salt=known.salt, n=SCRYPT_COST, r=8, p=1, dklen=32)
+    return f"kvt_{known.id}_{secret.hex()}"
+
+
+def _token_if_correct(password: str, known: AccessToken) -> str:
+    token = _derive(password, known)
+    return token if hmac.compare_digest(known.sha256, hashlib.sha256(token.encode()).digest()) else ""
+
+
+class PasswordHasher:
+    """Hashes one password at a time. The clients' hosts take turns, so guessing delays others very little."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, worker: Worker, secrets: random.Random) -> None:
+        self._loop = loop
+        self._worker = worker
+        self._secrets = secrets
+        self._turn = asyncio.Lock()
+        self._host_turns: dict[str, asyncio.Lock] = {}
+        self._waiting: Counter[str] = Counter()
+
+    async def new_token(self, user: str, password: str) -> AccessToken:
+        """Return the record of a new password. Only admins get here, so this does not wait for a turn."""
+        known = AccessToken(
+            id=self._secrets.randbytes(6).hex(),
+            user=user,
+            expires_ms=EXPIRES_MS_MAX,
+            salt=self._secrets.randbytes(SALT_SIZE_BYTES),
+            from_password=True,
+        )
+        token = await self._worker.submit(_derive, password, known)
+        known.sha256 = hashlib.sha256(token.encode()).digest()
+        return known
+
+    async def is_unchanged(self, password: str, known: AccessToken) -> bool:
+        """Return True if an admin sets the password that the user already has."""
+        return bool(await self._worker.submit(_token_if_correct, password, known))
+
+    async def log_in(self, host: str, password: str, known: AccessToken | None) -> str:
+        """Return the token of a correct password, or "". Raise `Overloaded` if too many logins wait."""
+        if len(password.encode()) > PASSWORD_SIZE_BYTES_MAX:
+            return ""
+        waiting = self._waiting[host]
+        if waiting >= WAITING_PER_HOST_MAX or (waiting and self._waiting.total() >= WAITING_MAX):
+            raise Overloaded(f"{waiting} logins from this host are waiting; try again later")
+        self._waiting[host] += 1
+        try:
+            async with self._host_turns.setdefault(host, asyncio.Lock()):
+                await self._turn.acquire()
+                # The turn lasts until the hash is done, even if the client cancels its call.
+                job = self._worker.submit(_token_if_correct, password, known or _NO_PASSWORD)
+                job.add_done_callback(self._end_turn)
+                return await asyncio.shield(job)
+        finally:
+            self._waiting[host] -= 1
+            if not self._waiting[host]:
+                del self._waiting[host], self._host_turns[host]
+
+    def _end_turn(self, job: asyncio.Future[str]) -> None:
+        is_correct = job.exception() is None and job.result()
+        self._loop.call_later(0 if is_correct else WRONG_PASSWORD_PAUSE, self._turn.release)
