@@ -441,7 +441,7 @@ def test_documented_migration_from_a_snapshot_file(
 ) -> None:
     register(etcd, 7, 60)
     etcd.call("Put", key=b"a", value=b"1")
-    save = [etcd_program("etcdctl"), "--endpoints", source, "snapshot", "save", tmp_path / "snapshot.db"]
+    save = [etcd_program("etcdctl"), "--endpoints", source, "snapshot", "save", f"{tmp_path}/snapshot.db"]
     subprocess.run(save, check=True)
     port = free_base_port(2)
     (block,) = documented_blocks(

@@ -59,7 +59,7 @@ def etcdctl(endpoint: str, *words: object) -> str:
         "--dial-timeout=60s",
         "--command-timeout=60s",
     ]
-    done = subprocess.run([*command, *map(str, words)], capture_output=True, text=True, check=False)
+    done = subprocess.run([*command, *map(str, words)], capture_output=True, text=True, check=False, env={})
     return done.stdout + done.stderr
 
 
@@ -170,7 +170,6 @@ def test_users_keep_their_passwords_permissions_and_leases(
         tls = [f"--cacert={files}/ca.crt", f"--cert={files}/tls.crt", f"--key={files}/tls.key"]
         return etcdctl(url, *tls, f"--user=alice:{password}", *line.split())
 
-    monkeypatch.delenv("ETCDCTL_PASSWORD")
     assert as_alice("get app/a") == "app/a\n1\n"
     assert as_alice("get extra") == ""
     assert "TTL(600)" in as_alice(f"lease keep-alive --once {lease}")

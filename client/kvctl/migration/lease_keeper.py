@@ -20,7 +20,7 @@ from kvctl.migration.follower import refused
 POLL_INTERVAL_S = 0.25
 BUSY_POLL_INTERVAL_S = 0.005
 """The pause between rounds while renewals are due. It lets another thread take the lock."""
-ROUND_LEASES_MAX = 1_000
+ROUND_LEASES_MAX = 500
 """A round renews at most this many known and this many new leases, so that neither kind waits for long."""
 TTL_S_MIN = 1.0
 """The shortest TTL that etcd grants with any configuration."""
@@ -47,13 +47,13 @@ class LeaseKeeper:
         """Create a keeper. No other thread may use `server`."""
         self._server = server
         self._held: dict[int, _Held] = {}
+        self._revoked: set[int] = set()
         self._listed_at = float("-inf")
         self._lock = threading.Lock()
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
         self.expired: set[int] = set()
         """The leases that may have expired."""
-        self.revoked: set[int] = set()
 
     def __enter__(self) -> Self:
         self.ttls_s()
@@ -72,11 +72,13 @@ class LeaseKeeper:
                 self._renew_some()
             return {lease: held.ttl_s for lease, held in self._held.items()}
 
+    def is_alive_or_revoked(self, lease: int) -> bool:
+        """Return True if the keeper has listed the lease, and knows that it has not expired."""
+        return lease in self._held or lease in self._revoked
+
     def check_none_expired(self, consequence: str) -> None:
         """Raise `CliError` if a lease may have expired. `consequence` says what was therefore not done."""
-        with self._lock:
-            expired = sorted(self.expired)
-        if expired:
+        if expired := sorted(self.expired.copy()):
             raise refused(
                 f"{count_text(len(expired), 'lease')}, such as {expired[0]:x}, expired before kvctl could "
                 f"renew it, so {consequence}",
@@ -118,5 +120,6 @@ class LeaseKeeper:
         return len(leases)
 
     def _on_ended(self, lease: int) -> None:
-        was_held = time.monotonic() < self._held.pop(lease).until
-        (self.revoked if was_held else self.expired).add(lease)
+        was_held = time.monotonic() < self._held[lease].until
+        (self._revoked if was_held else self.expired).add(lease)
+        del self._held[lease]

@@ -86,10 +86,10 @@ class Promotion:
             revision = self.source.revision()
             quiet_since = time.monotonic()
         self.follower.catch_up(revision)
-        time.sleep(max(0, quiet_since + QUIET_S - time.monotonic()))
         ttls_s = self.keeper.ttls_s()
-        self.keeper.check_none_expired(f"keyspace {name} was not promoted")
         self.follower.set_leases(ttls_s)
+        time.sleep(max(0, quiet_since + QUIET_S - time.monotonic()))
+        self.keeper.check_none_expired(f"keyspace {name} was not promoted")
         self._check_complete(revision)
         self.keyspace.change(copy={"promote": True})
         pause_s = time.monotonic() - began
@@ -156,10 +156,10 @@ def warnings_of_last_leases(
     If nothing else has changed since, the applications may already have been cut off when these leases
     expired. Leases that the keeper knows to be alive or revoked do not count.
     """
-    explained = {0, *keeper.ttls_s(), *keeper.revoked}
     deleted: dict[int, list[bytes]] = {}
     for event in server.last_changes(revision, LAST_REVISIONS_MAX):
-        if event.type == event.DELETE and event.prev_kv.lease not in explained:
+        lease = event.prev_kv.lease
+        if event.type == event.DELETE and lease and not keeper.is_alive_or_revoked(lease):
             deleted.setdefault(event.kv.mod_revision, []).append(event.kv.key)
     keys: list[bytes] = []
     while revision in deleted:

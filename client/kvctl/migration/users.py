@@ -118,12 +118,18 @@ def _permission_text(permission: pb.EtcdPermission) -> str:
     return f"{ACCESS_TEXTS[permission.permType]} {keys}"
 
 
+def _call_access(admin: Admin, method: str, request: Any) -> Any:
+    admin.restart_timeout()
+    return admin.any(
+        lambda stub, timeout_s: getattr(stub, method)(request, timeout=timeout_s),
+        AccessStub,
+        is_change=method == "ChangeAccess",
+    )[1]
+
+
 def list_rules(admin: Admin) -> access_pb2.AccessRules:
     """Return the access rules of the kvnode cluster."""
-    admin.restart_timeout()
-    request = access_pb2.ListAccessRequest()
-    response: Any = admin.any(lambda stub, wait_s: stub.ListAccess(request, timeout=wait_s), AccessStub)[1]
-    rules: access_pb2.AccessRules = response.rules
+    rules: access_pb2.AccessRules = _call_access(admin, "ListAccess", access_pb2.ListAccessRequest()).rules
     return rules
 
 
@@ -131,9 +137,7 @@ def copy_rules(admin: Admin, keyspace: str, wanted: CopiedRules, report: Callabl
     """Make the keyspace's users and roles those of etcd. Users keep their passwords and other roles."""
 
     def change(**fields: Any) -> None:
-        admin.restart_timeout()
-        request = access_pb2.ChangeAccessRequest(**fields)
-        admin.any(lambda stub, wait_s: stub.ChangeAccess(request, timeout=wait_s), AccessStub, is_change=True)
+        _call_access(admin, "ChangeAccess", access_pb2.ChangeAccessRequest(**fields))
 
     prefix = f"{keyspace}/"
     current = list_rules(admin)

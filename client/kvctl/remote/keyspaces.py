@@ -175,7 +175,11 @@ def kind_of(error: CliError) -> str:
 
 
 def _call(admin: Admin, method: str, request: pb.KeyspaceRequest) -> pb.KeyspaceResponse:
-    return _at_any_node(admin, method, lambda stub, wait_s: getattr(stub, method)(request, timeout=wait_s))
+    def send(stub: Any, timeout_s: float) -> pb.KeyspaceResponse:
+        response: pb.KeyspaceResponse = getattr(stub, method)(request, timeout=timeout_s)
+        return response
+
+    return _at_any_node(admin, method, send)
 
 
 def _at_any_node(admin: Admin, method: str, send: Callable[[Any, float], Response]) -> Response:

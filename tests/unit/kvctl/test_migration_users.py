@@ -53,7 +53,7 @@ def test_prefixes_and_the_role_root_are_copied_exactly() -> None:
         EtcdPermission(permType=READ, key=b"app/one"),
     ]
     role, left_out = convert_role("k", "app", permissions)
-    assert (role.name, role.read, role.write) == ("k/app", [b"etcd/{k}app/"], [b"etcd/{k}app/\xff"])
+    assert (role.name, [*role.read], [*role.write]) == ("k/app", [b"etcd/{k}app/"], [b"etcd/{k}app/\xff"])
     assert left_out == []
     root, left_out = convert_role("k", "root", [])
-    assert (root.write, root.admin, left_out) == ([b"etcd/{k}"], False, [])
+    assert ([*root.write], root.admin, left_out) == ([b"etcd/{k}"], False, [])
