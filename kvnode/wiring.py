@@ -13,6 +13,7 @@ from functools import partial
 
 from kvapi.v1 import gossip_pb2, members_pb2, message_pb2, replication_pb2
 from kvnode.api.admission import AdmissionController
+from kvnode.api.auth.passwords import PasswordHasher
 from kvnode.api.kv_service import KvService
 from kvnode.api.lease_handlers import LeaseHandlers
 from kvnode.api.relayed import RelayedMethods
@@ -83,7 +84,6 @@ from kvnode.runtime.space import Space
 from kvnode.runtime.sweeper import Sweeper
 from kvnode.runtime.wal_replay import PEERS_RECORD, Identity, Recovered, replay
 from kvnode.runtime.work_queue import WorkQueue
-from kvnode.security.passwords import PasswordHasher
 from kvnode.storage import data_format
 from kvnode.storage.records import NodeRecord
 from kvnode.storage.wal import Wal

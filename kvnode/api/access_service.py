@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from typing import Any
 
 from kvapi.v1 import access_pb2, access_pb2_grpc, members_pb2
+from kvnode.api.auth.passwords import PASSWORD_SIZE_BYTES_MAX, PasswordHasher
 from kvnode.api.members_admin import MapChangeClient
 from kvnode.errors import InvalidRequest
 from kvnode.grpc_status import await_or_abort
 from kvnode.membership.controller import ClusterMapController
 from kvnode.routing.proposer import Proposer
-from kvnode.security.passwords import PASSWORD_SIZE_BYTES_MAX, PasswordHasher
 from kvnode.security.principal import CALLER
 from kvnode.security.rbac import ADMIN_ROLE, ADMIN_USER, password_of
 

@@ -15,6 +15,7 @@ from kvnode import limits
 from kvnode.api.auth.authorizer import MethodAuthorizer
 from kvnode.api.auth.interceptor import await_guarded
 from kvnode.api.auth.kv_guard import KvGuard
+from kvnode.api.auth.passwords import PasswordHasher
 from kvnode.api.client_calls import AwaitedCall
 from kvnode.api.kv_service import KvService
 from kvnode.api.methods import KEYSPACE, Method
@@ -35,7 +36,6 @@ from kvnode.runtime.response_memory import Claim, Sender
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.waiters import resolve
 from kvnode.security.authenticator import Authenticator
-from kvnode.security.passwords import PasswordHasher
 from kvnode.security.principal import Principal
 from kvnode.types import NodeName, Seconds
 from kvnode.watch.manager import WatchManager

@@ -202,7 +202,7 @@ def test_a_password_opens_only_its_own_port(ports: Ports) -> None:
         pytest.raises(grpc.RpcError, match="only to"),
     ):
         access_pb2_grpc.AccessStub(channel).WhoAmI(
-            access_pb2.WhoAmIRequest(), timeout=60, metadata=[("authorization", f"Bearer {token}")]
+            access_pb2.WhoAmIRequest(), timeout=60, metadata=(("authorization", f"Bearer {token}"),)
         )
 
 

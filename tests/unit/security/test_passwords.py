@@ -11,9 +11,9 @@ import pytest
 
 from kvapi.v1.access_pb2 import AccessToken
 from kvcommon.credentials import TOKEN_FORM
+from kvnode.api.auth import passwords
+from kvnode.api.auth.passwords import WAITING_PER_HOST_MAX, WRONG_PASSWORD_PAUSE, PasswordHasher
 from kvnode.errors import Overloaded
-from kvnode.security import passwords
-from kvnode.security.passwords import WAITING_PER_HOST_MAX, WRONG_PASSWORD_PAUSE, PasswordHasher
 from tests.support.virtual_time import in_virtual_time
 
 HASH_S = 0.05
@@ -29,7 +29,7 @@ class SlowWorker:
         self.submitted += 1
         loop = asyncio.get_running_loop()
         future = loop.create_future()
-        loop.call_later(HASH_S, lambda: future.done() or future.set_result(function(*args, **kwargs)))
+        loop.call_later(HASH_S, lambda: future.set_result(function(*args, **kwargs)))
         return future
 
     def close(self) -> None:
