@@ -431,7 +431,9 @@ def test_check_lists_what_would_not_work_and_follow_refuses_the_errors(
         assert findings("other", 6) == [("error", "port"), ("error", "leases"), ("error", "space"), *limits]
 
 
+@pytest.mark.parametrize("options", ["", "--bump-revision 1000000000 --mark-compacted"])
 def test_documented_migration_from_a_snapshot_file(
+    options: str,
     etcd: EtcdClient,
     source: str,
     kvnode: EtcdClient,
@@ -445,7 +447,8 @@ def test_documented_migration_from_a_snapshot_file(
     subprocess.run(save, check=True)
     port = free_base_port(2)
     (block,) = documented_blocks(
-        "Migrate from a snapshot file", {"k8s": "default", "22379": port, "22380": port + 1}
+        "Migrate from a snapshot file",
+        {"restore": f"restore {options}", "k8s": "default", "22379": port, "22380": port + 1},
     )
     run_block(block, tmp_path, target)
     assert kvnode.call("Range", **EVERYTHING).kvs == etcd.call("Range", **EVERYTHING).kvs

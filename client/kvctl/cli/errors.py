@@ -35,7 +35,7 @@ class ExitCode(IntEnum):
     """The arguments are invalid, or the cluster rejected the request as invalid."""
     COMPARE_FAILED = 3
     """The key has a different revision, a sum would be out of bounds, or a comparison is false in a
-    transaction without `else`. Nothing was written.
+    transaction without `else`. Nothing was written. `kvctl etcd check` uses this code for warnings.
     """
     UNAVAILABLE = 4
     """No node is reachable, the node has not joined a cluster yet, the shard has no leader, or the timeout

@@ -121,6 +121,7 @@ class Promotion:
 
     def _follow_during(self, cut_off: Callable[[], None]) -> None:
         """Keep copying while the cut-off runs, so that few changes are left when it ends."""
+        self.show("Waiting for the cut-off …")
         stop = threading.Event()
         with ThreadPoolExecutor(1) as pool:
             following = pool.submit(self.follower.follow_until, stop)
