@@ -59,7 +59,9 @@ def etcdctl(endpoint: str, *words: object) -> str:
         "--dial-timeout=60s",
         "--command-timeout=60s",
     ]
-    done = subprocess.run([*command, *map(str, words)], capture_output=True, text=True, check=False, env={})
+    done = subprocess.run(
+        [*command, *map(str, words)], capture_output=True, text=True, check=False, env={}, cwd="/"
+    )
     return done.stdout + done.stderr
 
 

@@ -80,8 +80,8 @@ class LeaseKeeper:
         """Raise `CliError` if a lease may have expired. `consequence` says what was therefore not done."""
         if expired := sorted(self.expired.copy()):
             raise refused(
-                f"{count_text(len(expired), 'lease')}, such as {expired[0]:x}, expired before kvctl could "
-                f"renew it, so {consequence}",
+                f"{count_text(len(expired), 'lease')}, such as {expired[0]:x}, expired without a "
+                f"renewal, so {consequence}",
                 "the keys of these leases are deleted; reconnect the applications and start again, or repeat "
                 "the command to continue without these leases",
             )
