@@ -62,7 +62,7 @@ def run_application(etcd: EtcdCluster, directory: Path, options: argparse.Namesp
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--keys", type=int, default=100_000, help="the number of keys, above that of leases")
     parser.add_argument("--leases", type=int, default=10_000, help="the number of leases, with a key each")
-    parser.add_argument("--ttl", type=int, default=30, help="the TTL of the leases in seconds")
+    parser.add_argument("--ttl", type=int, default=60, help="the TTL of the leases in seconds")
 
 
 def main(options: argparse.Namespace) -> int:
