@@ -138,6 +138,7 @@ def build_cluster_service(node: Node, authenticator: Authenticator, metrics: Met
             snapshot_progress=node.peers.snapshots.progress,
             split_restore=node.membership.split_restore,
             authenticator=authenticator,
+            etcd_ports={name: _etcd_port_status(node, name) for name in node.config.etcd.listen},
         ),
         shards=_shard_admin(node),
         members=MembersAdmin(
@@ -187,12 +188,22 @@ def build_etcd_backend(node: Node, authenticator: Authenticator, keyspace: str, 
     """Return what serves etcd's API for a keyspace. Clients reach its port at the "host:port" `address`."""
     return Backend(
         keyspace=keyspace,
-        url=lambda: f"{'http' if authenticator.tls is None else 'https'}://{address}",
+        url=lambda: f"{'http' if authenticator.tls_of(keyspace) is None else 'https'}://{address}",
         me=node.me.node,
         kv=node.kv,
         watches=node.serving.watches,
         shards=_shard_admin(node),
         authenticator=authenticator,
+        passwords=node.serving.passwords,
+    )
+
+
+def _etcd_port_status(node: Node, keyspace: str) -> cluster_pb2.EtcdPortStatus:
+    settings = node.config.etcd
+    return cluster_pb2.EtcdPortStatus(
+        address=node.config.etcd_address(keyspace),
+        access=settings.access_to(keyspace) if keyspace in settings.cert_file else "",
+        requires_certificate=keyspace in settings.client_ca_file,
     )
 
 
@@ -217,7 +228,9 @@ def add_services(
         )
 
     safe: Any = DecodingServer(server)
-    access = AccessService(node.membership.controller, _map_change_client(node), node.serving.proposer)
+    access = AccessService(
+        node.membership.controller, _map_change_client(node), node.serving.proposer, node.serving.passwords
+    )
     server.add_kv_service(node.kv)
     watch_handler: Any = grpc.stream_stream_rpc_method_handler(
         watch, kv_pb2.WatchRequest.FromString, kv_pb2.WatchResponse.SerializeToString
