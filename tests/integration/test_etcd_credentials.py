@@ -9,7 +9,7 @@ import ssl
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from ipaddress import ip_address
 from pathlib import Path
@@ -134,7 +134,9 @@ def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ports]:
     names = [*alternative_names("node", "n1", (), ""), *LOOPBACK]
     Issued("n1", CLUSTER_CA, names=names).write(cluster.nodes[0].config_path.with_name("credentials"))
     admin = Issued("admin", CLUSTER_CA).write(directory / "admin")
-    with mock.patch.dict(os.environ, {DIRECTORY_VARIABLE: str(admin)}), cluster:
+    with ExitStack() as stack:
+        with mock.patch.dict(os.environ, {DIRECTORY_VARIABLE: str(admin)}):
+            stack.enter_context(cluster)
         served = Ports(cluster, directory, addresses)
         for name in addresses.keys() - {"migrated"}:
             served.keyspace(name, create={})
