@@ -22,7 +22,7 @@ from typing import Any
 from benchmarks.measure import machine, verdict
 from benchmarks.systems import Etcd, Kvnode, etcd_program
 from kvapi.v1 import etcd_pb2 as pb
-from kvctl.migration.etcd_cluster import EtcdAccess, EtcdCluster
+from kvctl.migration.etcd_cluster import LEASE_EXISTS, EtcdAccess, EtcdCluster
 from kvctl.migration.lease_keeper import LeaseKeeper
 from kvctl.playground.files import KEYSPACE
 
@@ -46,11 +46,10 @@ def run_application(etcd: EtcdCluster, directory: Path, options: argparse.Namesp
     """Register the leases, and then write until the file `stop` appears. Two other files report progress."""
     with etcd.connect_again() as renewing, ExitStack() as stack:
         stack.callback((directory / "stopped").touch)  # After a failure, the cut-off must not wait forever.
-        renewing.prefer_leader()
         with LeaseKeeper(renewing):
             leased = range(1, options.leases + 1)
             grants = [pb.EtcdLeaseGrantRequest(ID=lease, TTL=options.ttl) for lease in leased]
-            etcd.call_all("Lease/LeaseGrant", grants, pb.EtcdLeaseResponse)
+            etcd.call_all("Lease/LeaseGrant", grants, pb.EtcdLeaseResponse, LEASE_EXISTS)
             put_keys(etcd, leased, has_leases=True)
             (directory / "started").touch()
             while not (directory / "stop").exists():

@@ -2,25 +2,30 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import random
 import subprocess
 import sys
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import grpc
 import pytest
 
+from kvapi.v1.etcd_pb2 import EtcdEmptyRequest, EtcdStatusResponse
 from kvapi.v1.keyspaces_pb2 import KEYSPACE_STATE_FOLLOWING
+from kvctl.cli.errors import CliError, ExitCode
 from kvctl.migration import check, follower, promotion
 from kvctl.migration.etcd_cluster import EtcdAccess, EtcdCluster
 from kvctl.migration.lease_keeper import LeaseKeeper
 from kvctl.playground.cluster import Playground, free_base_port
+from kvctl.remote import keyspaces
 from kvctl.remote.admin import Admin
 from kvctl.remote.keyspaces import KeyspaceClient
 from tests.support import harness
@@ -241,7 +246,9 @@ def test_promote_refuses_a_source_that_changes_or_differs(
 ) -> None:
     succeeds(migrate("follow", "--once"))
     with monkeypatch.context() as patch:
-        # The number of keys is the last thing that `promote` reads before the revision.
+        # `promote` counts the keys after it has copied the last changes.
+        patch.setattr(EtcdCluster, "count", lambda *_: etcd.call("LeaseGrant", ID=7, TTL=600) and 0)
+        assert "lease 7 was granted" in " ".join(migrate("promote").err.split())
         patch.setattr(EtcdCluster, "count", lambda *_: etcd.call("Put", key=b"late") and 0)
         assert "etcd is still changing" in migrate("promote").err
     (event,) = events_between(etcd, 2, 2)
@@ -342,13 +349,129 @@ def test_keyspace_opens_only_after_a_successful_or_confirmed_cut_off(
     assert (confirmed.code, "press Enter" in confirmed.err) == (0, True)
 
 
-def test_promote_reports_a_write_that_etcd_takes_while_the_keyspace_opens(
-    migrate: Run, etcd: EtcdClient, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("change", ["write", "grant", "outage"])
+def test_promote_reports_a_change_that_etcd_may_take_while_the_keyspace_opens(
+    change: str, migrate: Run, etcd: EtcdClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    def fail(*_: object) -> None:
+        raise CliError(ExitCode.UNAVAILABLE, "UNAVAILABLE", "etcd is down")
+
+    changes = {
+        "write": lambda *_: etcd.call("Put", key=b"late"),
+        "grant": lambda *_: etcd.call("LeaseGrant", TTL=600),
+        "outage": lambda *_: monkeypatch.setattr(EtcdCluster, "revision", fail),
+    }
     succeeds(migrate("follow", "--once"))
-    monkeypatch.setattr(promotion.Promotion, "_check_complete", lambda *_: etcd.call("Put", key=b"late"))
+    monkeypatch.setattr(promotion.Promotion, "_open", changes[change])
     result = migrate("promote", "-o", "json")
-    assert (result.code, "still writes" in result.json["warnings"][0]) == (5, True)
+    assert (result.code, len(result.json["warnings"])) == (5, 1)
+
+
+class FailedCall(grpc.RpcError):
+    """An error of etcd."""
+
+    def __init__(self, status: grpc.StatusCode, text: str) -> None:
+        self._status = status
+        self._text = text
+
+    def code(self) -> grpc.StatusCode:
+        return self._status
+
+    def details(self) -> str:
+        return self._text
+
+
+@pytest.fixture
+def lose_responses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the requests to both clusters take effect twice, because every other response is lost."""
+    as_user = EtcdCluster._as_user
+    at_any_node = keyspaces._at_any_node
+    watch = EtcdCluster._watch
+    failures = itertools.cycle(
+        [
+            FailedCall(grpc.StatusCode.UNAVAILABLE, "etcdserver: request timed out"),
+            FailedCall(grpc.StatusCode.RESOURCE_EXHAUSTED, "etcdserver: too many requests"),
+            FailedCall(grpc.StatusCode.UNKNOWN, "context deadline exceeded"),
+        ]
+    )
+    calls: Counter[object] = Counter()
+
+    def lose(client: object, response: Any, error: Exception) -> Any:
+        calls[client] += 1
+        if calls[client] % 2:
+            raise error
+        return response
+
+    def watch_briefly(*arguments: Any) -> Iterator[Any]:
+        with closing(watch(*arguments)) as batches:
+            while not (events := next(batches)):
+                yield events
+            yield [event for event in events if event.kv.mod_revision == events[0].kv.mod_revision]
+        raise CliError(ExitCode.UNAVAILABLE, "UNAVAILABLE", "etcd ended the watch")
+
+    unknown = CliError(ExitCode.OUTCOME_UNKNOWN, "OUTCOME_UNKNOWN", "the leader has changed")
+    monkeypatch.setattr("kvctl.remote.retries.DELAY_S_MIN", 0.001)
+    monkeypatch.setattr(EtcdCluster, "_watch", watch_briefly)
+    monkeypatch.setattr(EtcdCluster, "_as_user", lambda it, send: lose(it, as_user(it, send), next(failures)))
+    monkeypatch.setattr(
+        keyspaces, "_at_any_node", lambda admin, *rest: lose(admin, at_any_node(admin, *rest), unknown)
+    )
+
+
+def test_migration_and_way_back_succeed_although_responses_are_lost(
+    migrate: Run,
+    run: Run,
+    source: str,
+    etcd: EtcdClient,
+    target: Playground,
+    tmp_path: Path,
+    lose_responses: None,
+) -> None:
+    register(etcd, 7, 600)
+    succeeds(migrate("follow", "--once"))
+    for lease in (8, 9):
+        register(etcd, lease, 600)
+    succeeds(migrate("promote", "--cut-off", "true"))
+    with bumped_etcd(source, tmp_path, target) as address, EtcdClient(address) as new:
+        succeeds(run("etcd", "copy-back", "default", "--to", address, "--replace", "-e", target.endpoints[0]))
+        assert [kv.lease for kv in new.call("Range", **EVERYTHING).kvs] == [7, 8, 9]
+        assert ttls_of(new) == dict.fromkeys((7, 8, 9), 600)
+
+
+def test_requests_go_to_the_new_leader_of_etcd() -> None:
+    first = free_base_port(2)
+    peers = {name: f"http://127.0.0.1:{first + number}" for number, name in enumerate("ab")}
+    members = ",".join(f"{name}={url}" for name, url in peers.items())
+    with ExitStack() as stack, ThreadPoolExecutor(2) as pool:
+
+        def start(name: str) -> str:
+            urls = (f"--listen-peer-urls={peers[name]}", f"--initial-advertise-peer-urls={peers[name]}")
+            return stack.enter_context(start_etcd(f"--name={name}", f"--initial-cluster={members}", *urls))
+
+        addresses = list(pool.map(start, peers))
+        clients = [stack.enter_context(EtcdClient(address)) for address in addresses]
+        clients_by_id = {client.call("Status").header.member_id: client for client in clients}
+        cluster = stack.enter_context(
+            EtcdCluster(",".join(addresses), EtcdAccess(), harness.REQUEST_TIMEOUT_S)
+        )
+
+        def calls_leader() -> bool:
+            cluster.revision()
+            status = cluster.call("Maintenance/Status", EtcdEmptyRequest(), EtcdStatusResponse)
+            return bool(status.leader == status.header.member_id)
+
+        for member in clients_by_id:
+            with suppress(grpc.RpcError, KeyError):  # An election may be in progress.
+                clients_by_id[clients[0].call("Status").leader].call("MoveLeader", targetID=member)
+            harness.until(calls_leader)
+
+
+def test_check_may_read_keys_for_longer_than_the_timeout(source: str, keyspace: KeyspaceClient) -> None:
+    with EtcdCluster(source, EtcdAccess(), harness.REQUEST_TIMEOUT_S) as cluster:
+        checker = check.Check(cluster, keyspace, print, allow_open=False)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(keyspace.admin, "_attempt_timeout_s", lambda _: 0)
+            assert checker.findings(reads_keys=True) == list(check.NOTES)
 
 
 def test_comparison_is_repeated_if_another_process_moves_on_from_the_initial_copy(
@@ -510,7 +633,7 @@ def test_way_back_keeps_keys_leases_and_the_order_of_locks_and_revisions_do_not_
             assert watch.receive().compact_revision or watch.receive().compact_revision
 
 
-def test_way_back_refuses_low_revisions_and_a_keyspace_that_changes(
+def test_way_back_refuses_low_revisions_a_keyspace_that_changes_and_an_etcd_in_use(
     copy_back: Run,
     source: str,
     etcd: EtcdClient,
@@ -527,6 +650,11 @@ def test_way_back_refuses_low_revisions_and_a_keyspace_that_changes(
             )
             assert "still changing" in copy_back(address).err
         assert copy_back(address, "--replace", "-o", "json").json["keys"] == 2
+        with EtcdClient(address) as new:
+            new.call("Put", key=b"written after the copy")
+            refused = copy_back(address, "--replace")
+            assert (refused.code, "is newer" in refused.err) == (6, True)
+            assert (new.call("Range", **EVERYTHING).count, ttls_of(new)) == (3, {})
     for _ in range(5):  # In the end, etcd's revision is higher, but it is not compacted.
         refused = copy_back(source, "--replace")
         assert (refused.code, "--bump-revision" in refused.err) == (6, True)

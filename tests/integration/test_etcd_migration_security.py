@@ -71,12 +71,13 @@ def administer(endpoint: str, *lines: str, user: str = "") -> None:
 
 
 @contextmanager
-def etcd_with_certificates(files: Path) -> Iterator[tuple[str, list[str]]]:
+def etcd_with_certificates(files: Path, *, has_common_names: bool = True) -> Iterator[tuple[str, list[str]]]:
     """Yield a plaintext address of etcd, and the options with which kvctl connects over mutual TLS."""
     options = [
         f"--cert-file={files}/tls.crt",
         f"--key-file={files}/tls.key",
         f"--trusted-ca-file={files}/ca.crt",
+        f"--client-cert-auth={has_common_names}",
     ]
     secure = f"127.0.0.1:{free_base_port(1)}"
     options += ["--bcrypt-cost=4", f"--advertise-client-urls=https://{secure}"]
@@ -132,6 +133,20 @@ def test_check_compares_each_kind_of_port_with_etcd(
         assert list(wider) == ["kubeadm", "anyone", "passwords", "default"]
 
 
+def test_check_reports_common_names_and_native_users_that_etcd_does_not_admit(
+    run: Run, target: Playground, files: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    endpoint = ["-e", target.endpoints[0]]
+    assert run("role", "set", "wide", "--read", "etcd/", *endpoint).code == 0
+    assert run("user", "set", "carol", "wide", *endpoint).code == 0
+    with etcd_with_certificates(files, has_common_names=False) as (plain, source):
+        administer(plain, *ENABLE_USERS)
+        monkeypatch.setenv("ETCDCTL_PASSWORD", "secret")
+        found = problems(run, "authentication", "users", *endpoint, *source, "--from-user", "root")
+    assert run("user", "delete", "carol", *endpoint).code == 0
+    assert ["common name" in found[0], "user carol" in found[1]] == [True, True]
+
+
 def test_users_keep_their_passwords_permissions_and_leases(
     run: Run, target: Playground, files: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -182,3 +197,9 @@ def test_users_keep_their_passwords_permissions_and_leases(
         back = ["etcd", "copy-back", "users", "-e", target.endpoints[0], "--to", address]
         assert "etcd admits anyone" in run(*back).err
         assert "--bump-revision" in run(*back, "--allow-open").err
+    with etcd_with_certificates(files) as (plain, source):
+        assert "etcd admits anyone" in run(*back[:-1], plain).err
+        secure = [word.replace("--from", "--to") for word in source]
+        assert "admits only users" in run(*back[:-2], *secure).err
+        administer(plain, *ENABLE_USERS)
+        assert "requires client certificates" in run(*back[:-1], plain, "--to-user", "root").err

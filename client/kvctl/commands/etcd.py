@@ -67,11 +67,11 @@ group = command_group("etcd", CLUSTER, "Manage the keyspaces that serve etcd's A
 
 
 @contextmanager
-def _open_keyspace(context: Context, name: str) -> Iterator[KeyspaceClient]:
+def _open_keyspace(context: Context, name: str, patience_s: float = 0) -> Iterator[KeyspaceClient]:
     from kvctl.remote.keyspaces import KeyspaceClient
 
     with context.admin() as admin:
-        yield KeyspaceClient(admin, name)
+        yield KeyspaceClient(admin, name, patience_s)
 
 
 def _retention(age: str | None, revisions: int | None, size_mib: int | None) -> dict[str, int]:
@@ -293,7 +293,7 @@ def _open_both(
 
     context = _with_migration_timeout(context)
     with (
-        _open_keyspace(context, name) as keyspace,
+        _open_keyspace(context, name, context.timeout_s) as keyspace,
         EtcdCluster(urls, access, context.timeout_s) as etcd,
         spinner("Connecting …", context.as_json) as show,
     ):
@@ -424,41 +424,40 @@ def promote(
     with (
         _open_both(context, name, urls, _access(ca, certificate, key, user)) as (source, keyspace, show),
         source.connect_again() as renewing,
+        LeaseKeeper(renewing) as keeper,
     ):
-        renewing.prefer_leader()
-        with LeaseKeeper(renewing) as keeper:
-            follower = Follower(source, keyspace, show, _reporter(context))
-            if not copy:
-                follower.status()
-            checker = Check(source, keyspace, show, allow_open=allow_open)
-            checker.prepare(_reporter(context))
-            if copy:
-                follower.follow(once=True)
-            promoted = Promotion(source, keyspace, follower, keeper, show).run(_cut_off(cut_off, "etcd"))
-            return _promotion_result(promoted, checker.urls(), source, keeper)
+        follower = Follower(source, keyspace, show, _reporter(context))
+        if not copy:
+            follower.status()
+        checker = Check(source, keyspace, show, allow_open=allow_open)
+        checker.prepare(_reporter(context))
+        if copy:
+            follower.follow(once=True)
+        promoted = Promotion(source, keyspace, follower, keeper, show).run(_cut_off(cut_off, "etcd"))
+        return _promotion_result(promoted, checker.urls(), source, keeper)
 
 
 def _promotion_result(
     promoted: Promoted, urls: list[str], source: EtcdCluster, keeper: LeaseKeeper
 ) -> Result:
     """Describe a promotion, and look for losses that it could not prevent."""
-    from kvctl.migration.promotion import warnings_of_last_leases
+    from kvctl.migration.promotion import change_since, warnings_of_last_leases
 
     info = promoted.status.info
     warnings: list[str] = []
     code = ExitCode.OK
     try:
         warnings += warnings_of_last_leases(source, promoted.revision, keeper)
-        if (current := source.revision()) != promoted.revision:
+        if change := change_since(source, promoted.revision, promoted.leases):
             code = ExitCode.OUTCOME_UNKNOWN
             warnings.append(
-                f"etcd has reached revision {current}, but the keyspace lacks all changes after "
-                f"{promoted.revision}; an application still writes to etcd"
+                f"the keyspace lacks etcd's last changes: {change}; an application still writes to etcd"
             )
     except CliError as error:
+        code = ExitCode.OUTCOME_UNKNOWN
         warnings.append(f"the keyspace is open, but the search for lost changes has failed: {error.message}")
-    contents = f"{count_text(info.keys, 'key')} and {count_text(promoted.leases, 'lease')}"
-    pause = {"leases": promoted.leases, "pause_s": round(promoted.pause_s, 3), "warnings": warnings}
+    contents = f"{count_text(info.keys, 'key')} and {count_text(len(promoted.leases), 'lease')}"
+    pause = {"leases": len(promoted.leases), "pause_s": round(promoted.pause_s, 3), "warnings": warnings}
     parts: list[Part] = [
         f"promoted keyspace {info.name} at revision {info.revision}, with {contents}, "
         f"after a pause of {duration_text(promoted.pause_s)}",
@@ -502,13 +501,14 @@ def copy_back(
     from kvctl.migration.copy_back import CopyBack, check_stays_protected
     from kvctl.migration.lease_keeper import LeaseKeeper
 
+    context = _with_migration_timeout(context)
     with (
         _open_both(context, name, urls, _access(ca, certificate, key, user, "--to")) as (
             etcd,
             keyspace,
             show,
         ),
-        _open_keyspace(_with_migration_timeout(context), name) as renewing,
+        _open_keyspace(context, name, context.timeout_s) as renewing,
         LeaseKeeper(renewing) as keeper,
     ):
         if not allow_open:

@@ -100,6 +100,16 @@ def _has_users(source: EtcdCluster) -> bool:
     return True
 
 
+def _ignores_common_names(source: EtcdCluster) -> bool:
+    """Return False if etcd takes the user from a client certificate, which needs --client-cert-auth."""
+    with source.connect_again(replace(source.access, user="")) as without_login:
+        try:
+            without_login.revision()
+        except CliError as error:
+            return "permission denied" not in error.message
+    return False
+
+
 class Check:
     """Compares one etcd cluster with the kvnode cluster that is to replace it."""
 
@@ -114,7 +124,10 @@ class Check:
         self._revision = source.revision()
         self._protection = protection_of(source)
         self._rules = read_rules(source, keyspace.name) if self._protection.has_users else CopiedRules()
+        self._ignores_common_names = self._protection.has_users and _ignores_common_names(source)
         self._status = keyspace.find()
+        # These calls share the timeout that the previous one has started, so nothing slow may come between.
+        self._shard = shard_of(prefix_of(self._name), len(keyspace.admin.topology().shards))
         self._current_rules = list_rules(keyspace.admin)
         statuses = {member.name: status for member, status in keyspace.admin.statuses().items()}
         self._nodes: dict[str, StatusResponse] = successes(statuses)
@@ -188,6 +201,9 @@ class Check:
                 yield Finding("warning", "authentication", text, remedy)
             else:
                 yield Finding("error", "authentication", text, f"{remedy}, or pass --allow-open")
+        for name in self._native_users():
+            text = f"kvnode's user {name} has a role that includes keys of keyspace {self._name}"
+            yield Finding("warning", "authentication", text, "narrow the role unless that is intended")
 
     def _gap(self, node: StatusResponse) -> tuple[str, str] | None:
         """Return how a node admits clients that etcd rejects, and the remedy."""
@@ -207,7 +223,26 @@ class Check:
             return "lets any certificate do everything in the keyspace", f'set etcd.access.{name} to "users"'
         if etcd.has_users and etcd.requires_certificate and not port.requires_certificate:
             return "accepts a password without a client certificate", f"set etcd.client_ca_file.{name}"
+        if port.requires_certificate and self._ignores_common_names:
+            return (
+                "accepts a certificate's common name in place of a password",
+                "if etcd has --client-cert-auth and does the same, pass a --from-cert with a common name",
+            )
         return None
+
+    def _native_users(self) -> list[str]:
+        """Return the cluster's own users who can read keys of the keyspace, apart from its admins."""
+        rules = self._current_rules
+        own = prefix_of(self._name)
+        reaching = {
+            role.name
+            for role in rules.roles
+            if not role.admin
+            and any(own.startswith(prefix) or prefix.startswith(own) for prefix in (*role.read, *role.write))
+        }
+        return [
+            user.name for user in rules.users if "/" not in user.name and reaching.intersection(user.roles)
+        ]
 
     def _credentials(self) -> Iterator[Finding]:
         """Report why clients that work with etcd would be rejected."""
@@ -334,10 +369,8 @@ class Check:
         yield from self._space(size_bytes - (self._status.info.size_bytes if self._status else 0))
 
     def _space(self, needed_bytes: int) -> Iterator[Finding]:
-        topology = self._keyspace.admin.topology()
-        shard = shard_of(prefix_of(self._name), len(topology.shards))
         for name, node in self._nodes.items():
             room_bytes = max(0, node.store_limit_bytes - node.store_used_bytes)
-            if any(each.shard == shard for each in node.shards) and room_bytes < needed_bytes:
+            if any(each.shard == self._shard for each in node.shards) and room_bytes < needed_bytes:
                 problem = f"the keys need {size_text(needed_bytes)}, but {name} has {size_text(room_bytes)}"
                 yield Finding("error", "space", problem, "give the node more space")

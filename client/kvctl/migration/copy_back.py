@@ -16,7 +16,7 @@ from kvcommon.key_text import quote_key
 from kvctl.cli.errors import CliError
 from kvctl.cli.format import count_text
 from kvctl.migration.check import protection_of
-from kvctl.migration.etcd_cluster import EtcdCluster
+from kvctl.migration.etcd_cluster import LEASE_EXISTS, LEASE_NOT_FOUND, EtcdCluster
 from kvctl.migration.follower import batches_of, refused
 from kvctl.migration.lease_keeper import LeaseKeeper
 from kvctl.migration.promotion import QUIET_S, SETTLE_S, first_difference, warnings_of_last_leases
@@ -25,6 +25,9 @@ from kvctl.remote.keyspaces import KeyspaceClient
 TXN_OPERATIONS_MAX = 128
 """etcd's default for --max-txn-ops."""
 REVISION_MARGIN = 1_000_000_000
+UNFINISHED_LEASE = int.from_bytes(b"copyback", "big")
+"""etcd has this lease while it holds an unfinished copy, which another run may replace."""
+UNFINISHED_TTL_S = 30 * 24 * 3600
 REPEAT_HINT = "repeat the command with --replace"
 
 
@@ -40,18 +43,21 @@ class CopiedBack:
 
 
 def check_stays_protected(keyspace: KeyspaceClient, target: EtcdCluster) -> None:
-    """Raise `CliError` if every port of the keyspace needs credentials, but etcd needs none."""
-    accesses = {endpoint.access for endpoint in keyspace.status().info.endpoints}
+    """Raise `CliError` if etcd admits clients that every port of the keyspace rejects."""
+    ports = keyspace.status().info.endpoints
+    if not ports or any(port.access == "anyone" for port in ports):
+        return
     protection = protection_of(target)
-    if (
-        accesses
-        and "anyone" not in accesses
-        and not (protection.has_users or protection.requires_certificate)
-    ):
-        raise refused(
-            f"keyspace {keyspace.name} requires a password or certificate, but etcd admits anyone",
-            "enable authentication in etcd, or pass --allow-open",
-        )
+    requires_certificate = target.has_tls and protection.requires_certificate
+    if not (protection.has_users or requires_certificate):
+        problem = "requires a password or certificate, but etcd admits anyone"
+    elif not protection.has_users and all(port.access == "users" for port in ports):
+        problem = "admits only users, but etcd lets any certificate do everything"
+    elif not requires_certificate and all(port.requires_certificate for port in ports):
+        problem = "requires client certificates, but etcd does not"
+    else:
+        return
+    raise refused(f"keyspace {keyspace.name} {problem}", "protect etcd in the same way, or pass --allow-open")
 
 
 @dataclass(frozen=True)
@@ -65,8 +71,10 @@ class CopyBack:
 
     def run(self, cut_off: Callable[[], None] | None, *, replace: bool) -> CopiedBack:
         """Make etcd equal to the keyspace. Without `cut_off`, the applications must be cut off already."""
-        self._check_revisions(self.keyspace.status().info.revision)
-        self._empty_target(replace)
+        revision = self.keyspace.status().info.revision
+        self._check_revisions(revision)
+        self._check_replaceable(revision, replace)
+        self._empty_target()
         if cut_off is not None:
             self.keeper.expired.clear()  # Their holders were still able to renew them.
             cut_off()
@@ -78,7 +86,7 @@ class CopyBack:
         with self.target.connect_again() as renewing, LeaseKeeper(renewing):
             grants = [pb.EtcdLeaseGrantRequest(ID=lease, TTL=ttl_s) for lease, ttl_s in ttls_s.items()]
             self.show("Copying the leases …")
-            self.target.call_all("Lease/LeaseGrant", grants, pb.EtcdLeaseResponse)
+            self.target.call_all("Lease/LeaseGrant", grants, pb.EtcdLeaseResponse, LEASE_EXISTS)
             keys = self._copy_keys(revision)
             copied_revision = self.target.revision()
             expected, copied = self.keyspace.keys(revision), self.target.keys(copied_revision)
@@ -91,6 +99,7 @@ class CopyBack:
             renewed = self.target.renew(list(ttls_s))  # The applications need the whole TTL to reconnect.
         if any(renewed.get(lease, 0) < ttl_s for lease, ttl_s in ttls_s.items()):
             raise refused("a lease has expired in etcd during the copy", REPEAT_HINT)
+        self._revoke([UNFINISHED_LEASE])
         return CopiedBack(keys, len(ttls_s), revision, copied_revision, warnings)
 
     def _check_revisions(self, revision: int) -> None:
@@ -108,23 +117,37 @@ class CopyBack:
             "--mark-compacted",
         )
 
-    def _empty_target(self, replace: bool) -> None:
+    def _check_replaceable(self, revision: int, replace: bool) -> None:
         keys = self.target.count()
-        if (keys or self.target.leases()) and not replace:
+        leases = self.target.leases()
+        if (keys or leases) and not replace:
             raise refused(
-                f"etcd has {count_text(keys, 'key')} and {count_text(len(self.target.leases()), 'lease')}",
+                f"etcd has {count_text(keys, 'key')} and {count_text(len(leases), 'lease')}",
                 "check --to, and pass --replace to delete them",
             )
+        if UNFINISHED_LEASE in leases:
+            return
+        # After a finished copy, the applications write to etcd, and another copy would delete their writes.
+        for item in self.target.keys(self.target.revision()):
+            if item.mod_revision > revision:
+                raise refused(
+                    f"etcd's key {quote_key(item.key)} is newer than keyspace {self.keyspace.name}, so etcd "
+                    "may be in use",
+                    "if copy-back has succeeded before, do not repeat it; to discard etcd's keys, run "
+                    "etcdctl del '' --from-key",
+                )
+
+    def _empty_target(self) -> None:
         self.show("Emptying etcd …")
+        mark = pb.EtcdLeaseGrantRequest(ID=UNFINISHED_LEASE, TTL=UNFINISHED_TTL_S)
+        self.target.call_all("Lease/LeaseGrant", [mark], pb.EtcdLeaseResponse, LEASE_EXISTS)
         everything = pb.EtcdDeleteRangeRequest(key=b"\0", range_end=b"\0")
         self.target.call("KV/DeleteRange", everything, pb.EtcdDeleteRangeResponse)
-        while leases := self.target.leases():
-            revokes = [pb.EtcdLeaseRequest(ID=lease) for lease in leases]
-            try:
-                self.target.call_all("Lease/LeaseRevoke", revokes, pb.EtcdHeaderResponse)
-            except CliError as error:
-                if "lease not found" not in error.message:  # The lease has just expired.
-                    raise
+        self._revoke([lease for lease in self.target.leases() if lease != UNFINISHED_LEASE])
+
+    def _revoke(self, leases: Sequence[int]) -> None:
+        revokes = [pb.EtcdLeaseRequest(ID=lease) for lease in leases]
+        self.target.call_all("Lease/LeaseRevoke", revokes, pb.EtcdHeaderResponse, LEASE_NOT_FOUND)
 
     def _copy_keys(self, revision: int) -> int:
         leased: list[pb.EtcdKeyValue] = []

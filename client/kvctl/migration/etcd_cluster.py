@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import queue
 import threading
+import time
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
@@ -17,6 +18,7 @@ from kvapi.v1 import etcd_pb2 as pb
 from kvcommon.transport import etcd_channel
 from kvctl.cli.errors import CliError, ExitCode, usage
 from kvctl.cli.options import parse_endpoints
+from kvctl.remote.retries import Retrier, is_transient
 
 PAGE_KEYS = 500
 READ_AHEAD_SIZE_BYTES = 4 << 20
@@ -24,6 +26,9 @@ READ_AHEAD_SIZE_BYTES = 4 << 20
 IDLE_AFTER_S = 0.05
 """A promotion may have to wait this long for the watch while the applications are cut off."""
 IN_FLIGHT_MAX = 128
+STREAM_RENEWALS_MAX = 1_000
+"""A stream of renewals must end within the timeout."""
+WATCH_RETRY_DELAY_S = 0.2
 LEADER_SEARCH_TIMEOUT_S = 0.5
 OPTIONS = [
     ("grpc.max_receive_message_length", -1),  # etcd does not limit the size of a page or a revision.
@@ -34,6 +39,16 @@ OPTIONS = [
 ]
 TRANSIENT = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED")
 """The gRPC statuses after which another member, or a later attempt, may succeed."""
+TRANSIENT_TEXTS = ("too many requests", "context deadline exceeded", "context canceled")
+"""The errors of that kind that etcd reports with other statuses."""
+LEASE_EXISTS = "etcdserver: lease already exists"
+LEASE_NOT_FOUND = "etcdserver: requested lease not found"
+HINTS = {
+    "request is too large": "raise etcd's --max-request-bytes",
+    "larger than max": "raise etcd's --max-request-bytes",
+    "too many operations": "raise etcd's --max-txn-ops",
+    "database space exceeded": "raise etcd's --quota-backend-bytes, and run etcdctl alarm disarm",
+}
 
 Response = TypeVar("Response")
 
@@ -61,7 +76,10 @@ class EtcdAccess:
 
 
 class EtcdCluster:
-    """The connections to the members of an etcd cluster. Use it as a context manager to close them."""
+    """The connections to the members of an etcd cluster. Use it as a context manager to close them.
+
+    After a transient error, a request is repeated for as long as its timeout.
+    """
 
     def __init__(self, urls: str, access: EtcdAccess, timeout_s: float) -> None:
         """Create a client of comma-separated URLs. It uses TLS for https://, or if `access` names a file."""
@@ -87,6 +105,9 @@ class EtcdCluster:
         self._urls = urls
         self._timeout_s = timeout_s
         self._token = ""
+        self._retrier = Retrier(timeout_s)
+        self._term = 0
+        """The Raft term in which the addresses were put in order, or 0."""
 
     def __enter__(self) -> Self:
         return self
@@ -100,9 +121,13 @@ class EtcdCluster:
         return EtcdCluster(self._urls, access or self.access, self._timeout_s)
 
     def revision(self) -> int:
-        """Return etcd's current revision."""
+        """Return etcd's current revision. If the leader has changed, find the new one."""
         request = pb.EtcdRangeRequest(key=b"\0", count_only=True)
-        return int(self.call("KV/Range", request, pb.EtcdRangeResponse).header.revision)
+        header = self.call("KV/Range", request, pb.EtcdRangeResponse).header
+        if header.raft_term != self._term:
+            self._term = header.raft_term
+            self._prefer_leader()
+        return int(header.revision)
 
     def count(self, revision: int = 0) -> int:
         """Return the number of keys at a revision. 0 means the current one."""
@@ -136,23 +161,22 @@ class EtcdCluster:
         return {lease: response.grantedTTL for lease, response in zip(leases, responses, strict=True)}
 
     def renew(self, leases: Sequence[int]) -> dict[int, int]:
-        """Renew leases on one stream, without a round trip for each. Return their TTLs, or 0 if ended."""
+        """Renew leases on streams, without a round trip for each. Return their TTLs, or 0 if ended."""
 
-        def send() -> dict[int, int]:
+        def send(part: Sequence[int]) -> list[tuple[int, int]]:
             start = self._channels[self._addresses[0]].stream_stream(
                 "/etcdserverpb.Lease/LeaseKeepAlive",
                 pb.EtcdLeaseRequest.SerializeToString,
                 pb.EtcdLeaseResponse.FromString,
             )
-            requests = (pb.EtcdLeaseRequest(ID=lease) for lease in leases)
+            requests = (pb.EtcdLeaseRequest(ID=lease) for lease in part)
             responses = start(requests, timeout=self._timeout_s, metadata=self._metadata())
-            return {response.ID: max(0, response.TTL) for response in responses}
+            return [(response.ID, max(0, response.TTL)) for response in responses]
 
-        return self._at_any_member(send)
+        return dict(self._in_parts(send, leases, STREAM_RENEWALS_MAX))
 
-    def prefer_leader(self) -> None:
+    def _prefer_leader(self) -> None:
         """Call the leader first, if it is among the URLs. Other members forward renewals one at a time."""
-        self.revision()  # This call logs in.
         for address in self._addresses if len(self._addresses) > 1 else ():
             send = self._method(address, "Maintenance/Status", pb.EtcdStatusResponse)
             with suppress(grpc.RpcError):
@@ -165,10 +189,28 @@ class EtcdCluster:
         self, start_revision: int, *, prev_kv: bool = False
     ) -> Generator[list[pb.EtcdEvent], None, None]:
         """Yield all changes from a revision on, in whole revisions. While idle, yield empty lists."""
-        # etcd accepts a watch from the compacted revision, but omits its deletes, so the revision before it
-        # must be readable. The call also finds a member that responds, and renews the token.
-        before = pb.EtcdRangeRequest(key=b"\0", count_only=True, revision=start_revision - 1)
-        self.call("KV/Range", before, pb.EtcdRangeResponse)
+        failed_at = float("inf")
+        while True:
+            began = time.monotonic()
+            # etcd accepts a watch from the compacted revision, but omits its deletes, so the revision before
+            # it must be readable. The call also finds a member that responds, and renews the token.
+            before = pb.EtcdRangeRequest(key=b"\0", count_only=True, revision=start_revision - 1)
+            self.call("KV/Range", before, pb.EtcdRangeResponse)
+            try:
+                with closing(self._watch(start_revision, prev_kv)) as watch:
+                    for events in watch:
+                        if events:
+                            start_revision = events[-1].kv.mod_revision + 1
+                        if events or time.monotonic() > began + self._timeout_s:
+                            failed_at = float("inf")
+                        yield events
+            except CliError as error:
+                failed_at = min(failed_at, time.monotonic())
+                if not is_transient(error) or time.monotonic() > failed_at + self._timeout_s:
+                    raise
+                time.sleep(WATCH_RETRY_DELAY_S)
+
+    def _watch(self, start_revision: int, prev_kv: bool) -> Generator[list[pb.EtcdEvent], None, None]:
         watch = self._channels[self._addresses[0]].stream_stream(
             "/etcdserverpb.Watch/Watch",
             pb.EtcdWatchRequest.SerializeToString,
@@ -223,18 +265,33 @@ class EtcdCluster:
 
     def call(self, method: str, request: Any, response: Any) -> Any:
         """Call a method such as "KV/Range", whose response has the type `response`. It may be repeated."""
-        return self._at_any_member(partial(self._send, method, request, response))
+        return self._retrier.call(
+            partial(self._at_any_member, partial(self._send, method, request, response))
+        )
 
-    def call_all(self, method: str, requests: Sequence[Any], response: Any) -> list[Any]:
-        """Do the same as `call` for each request, with many in flight."""
+    def call_all(self, method: str, requests: Sequence[Any], response: Any, ignored: str = "") -> list[Any]:
+        """Do the same as `call` for each request, with many in flight.
+
+        A request whose error has the text `ignored` gets an empty response.
+        """
 
         def send(part: Sequence[Any]) -> list[Any]:
             start = self._method(self._addresses[0], method, response).future
             calls = [start(request, self._timeout_s, self._metadata()) for request in part]
-            return [call.result() for call in calls]
+            # No call is left in flight, where it would compete with the next attempt.
+            details = [call.exception() and call.details() for call in calls]
+            return [
+                response() if ignored and text == ignored else call.result()
+                for call, text in zip(calls, details, strict=True)
+            ]
 
-        parts = (requests[first : first + IN_FLIGHT_MAX] for first in range(0, len(requests), IN_FLIGHT_MAX))
-        return [each for part in parts for each in self._at_any_member(partial(send, part))]
+        return self._in_parts(send, requests, IN_FLIGHT_MAX)
+
+    def _in_parts(
+        self, send: Callable[[Sequence[Any]], list[Any]], items: Sequence[Any], size: int
+    ) -> list[Any]:
+        sends = (partial(send, items[first : first + size]) for first in range(0, len(items), size))
+        return [each for one in sends for each in self._retrier.call(partial(self._at_any_member, one))]
 
     def _at_any_member(self, send: Callable[[], Response]) -> Response:
         """Try the members in turn until one responds. That member is asked first from then on."""
@@ -246,6 +303,7 @@ class EtcdCluster:
                 if failure.code is not ExitCode.UNAVAILABLE or not left:
                     raise failure from None
                 self._addresses.append(self._addresses.pop(0))
+                self._term = 0
         raise AssertionError("there is at least one address")
 
     def _as_user(self, send: Callable[[], Response]) -> Response:
@@ -279,12 +337,18 @@ class EtcdCluster:
     def _failure_of(self, error: grpc.RpcError) -> CliError:
         details = error.details() or error.code().name
         message = f"etcd at {self._addresses[0]}: {details}"
-        if error.code().name in TRANSIENT:
+        is_unavailable = error.code().name in TRANSIENT
+        if (is_unavailable and details.startswith("etcdserver:")) or details.endswith(TRANSIENT_TEXTS):
+            hint = "check the health and the load of etcd, and repeat the command"
+            return CliError(ExitCode.UNAVAILABLE, "OVERLOADED", message, hint)
+        if is_unavailable:
             option = self.access.option
             hint = f"check {option}, and whether etcd needs {option}-cacert, {option}-cert and {option}-key"
             return CliError(ExitCode.UNAVAILABLE, "UNAVAILABLE", message, hint)
         if "has been compacted" in details:
             return _compacted_error()
+        if hint := next((hint for text, hint in HINTS.items() if text in details), ""):
+            return CliError(ExitCode.REFUSED, "SOURCE_REFUSED", message, hint)
         is_denial = any(word in details for word in ("auth", "permission", "user name"))
         if is_denial:
             return CliError(ExitCode.REFUSED, "PERMISSION_DENIED", message, self._access_hint())

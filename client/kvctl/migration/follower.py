@@ -18,13 +18,13 @@ from kvctl.cli.errors import CliError, ExitCode, not_found
 from kvctl.cli.format import count_text
 from kvctl.migration.etcd_cluster import EtcdCluster
 from kvctl.remote.keyspaces import KeyspaceClient, kind_of
+from kvctl.remote.retries import is_transient
 
 BATCH_ITEMS_MAX = 500
 BATCH_SIZE_BYTES_MAX = 1 << 20
 CHECK_INTERVAL_S = 1.0
 PRUNE_INTERVAL_S = 60.0
 RETRY_DELAY_S = 1.0
-RETRIED_REASONS = ("OUTCOME_UNKNOWN", "OVERLOADED", "SESSION_EXPIRED")
 
 Item = TypeVar("Item", EtcdKeyValue, EtcdEvent)
 
@@ -82,7 +82,7 @@ class Follower:
         """Copy etcd until the keyspace is promoted, or with `once` until it has etcd's current revision."""
         target = self._source.revision()
         if self._keyspace.find() is None:
-            self._keyspace.change(create={"following": True})
+            self._keyspace.change_once("exists", create={"following": True})
         info = self.status().info
         if info.compacted <= 0:
             self._copy_keys(info)
@@ -114,7 +114,7 @@ class Follower:
             self._report("the initial copy was interrupted, and starts again")
             for _ in keyspace.drop(info):
                 self._show("Deleting the incomplete copy …")
-            keyspace.change(create={"following": True, "retention": info.retention})
+            keyspace.change_once("exists", create={"following": True, "retention": info.retention})
         revision = self._source.revision()
         copied = 0
         for page in self._source.pages(revision):
@@ -160,7 +160,7 @@ class Follower:
             except CliError as error:
                 if kind_of(error) == "active":
                     return
-                if not (error.code is ExitCode.UNAVAILABLE or error.reason in RETRIED_REASONS):
+                if not is_transient(error):
                     raise
                 self._report(f"{error.message}; trying again")
                 stop.wait(RETRY_DELAY_S)

@@ -1,8 +1,8 @@
 """Verifies a following keyspace, has the applications cut off from etcd, and opens the keyspace.
 
 Invariant: the keyspace opens only if it has etcd's keys and leases, and etcd has stopped changing.
-Everything whose duration grows with the data precedes the cut-off. After it, the remaining changes arrive
-through a watch, in which the keyspace refuses any gap.
+The comparison precedes the cut-off. After it, the remaining changes arrive through a watch, in which the
+keyspace refuses any gap. The keys are then only counted, and the leases only listed.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Promoted:
     status: pb.KeyspaceStatus
     revision: int
     """etcd's last revision that was copied."""
-    leases: int
+    leases: frozenset[int]
     pause_s: float
     """The time from the start of the cut-off until the keyspace was open."""
 
@@ -88,12 +88,21 @@ class Promotion:
         self.follower.catch_up(revision)
         ttls_s = self.keeper.ttls_s()
         self.follower.set_leases(ttls_s)
+        keys = self.source.count(revision)
         time.sleep(max(0, quiet_since + QUIET_S - time.monotonic()))
+        leases = frozenset(ttls_s)
+        change = change_since(self.source, revision, leases)
+        if change:
+            self.keeper.ttls_s()  # The keeper finds out whether the change is an expiry.
         self.keeper.check_none_expired(f"keyspace {name} was not promoted")
-        self._check_complete(revision)
-        self.keyspace.change(copy={"promote": True})
+        if change:
+            raise refused(
+                f"etcd is still changing: {change}, so keyspace {name} was not promoted",
+                "cut all applications off from etcd, and try again at once, before their leases expire",
+            )
+        self._open(keys)
         pause_s = time.monotonic() - began
-        return Promoted(self.keyspace.status(), revision, len(ttls_s), pause_s)
+        return Promoted(self.keyspace.status(), revision, leases, pause_s)
 
     def _verify(self) -> None:
         """Copy the leases, and compare all keys at one revision, while etcd may still change."""
@@ -132,21 +141,25 @@ class Promotion:
                 stop.set()
         following.result()
 
-    def _check_complete(self, revision: int) -> None:
+    def _open(self, expected_keys: int) -> None:
         name = self.keyspace.name
-        expected = self.source.count(revision)
-        copied = self.follower.status().info.keys
-        if (current := self.source.revision()) != revision:
+        info = self.follower.status().info
+        if info.keys != expected_keys:
             raise refused(
-                f"etcd is still changing: it went from revision {revision} to {current}, so keyspace {name} "
-                "was not promoted",
-                "cut all applications off from etcd, and try again",
-            )
-        if copied != expected:
-            raise refused(
-                f"keyspace {name} has {copied:,} keys at revision {revision}, but etcd has {expected:,}",
+                f"keyspace {name} has {info.keys:,} keys at revision {info.revision}, but etcd has "
+                f"{expected_keys:,}",
                 f"run kvctl etcd drop {name}, and follow etcd again",
             )
+        self.keyspace.change_once("active", copy={"promote": True})
+
+
+def change_since(source: EtcdCluster, revision: int, leases: frozenset[int]) -> str:
+    """Describe how etcd has changed since it had this revision and these leases, or return ""."""
+    # A grant, or the revocation of a lease without keys, does not advance the revision.
+    if other := leases.symmetric_difference(source.leases()):
+        return f"lease {min(other):x} was granted or has ended"
+    current = source.revision()
+    return "" if current == revision else f"it went from revision {revision} to {current}"
 
 
 def warnings_of_last_leases(

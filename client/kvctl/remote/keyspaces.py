@@ -13,10 +13,10 @@ from kvapi.v1.keyspaces_pb2_grpc import KeyspacesStub
 from kvcommon.keyspaces import NAME_PATTERN, NAME_RULE
 from kvctl.cli.errors import CliError, ExitCode, from_rpc_error, usage
 from kvctl.remote.admin import Admin
+from kvctl.remote.retries import Retrier
 
 DROP_POLL_INTERVAL_S = 0.1
 IN_FLIGHT_MAX = 64
-OVERLOAD_DELAYS_S = (0.05, 0.2, 0.5, 1.0, 2.0)
 PAGE_KEYS_MAX = 500
 PAGE_SIZE_BYTES_TARGET = 4 << 20
 
@@ -26,20 +26,38 @@ Response = TypeVar("Response")
 class KeyspaceClient:
     """Sends requests to one keyspace. Each request has the whole timeout of `admin`."""
 
-    def __init__(self, admin: Admin, name: str) -> None:
-        """Raise a usage error if `name` cannot be the name of a keyspace."""
+    def __init__(self, admin: Admin, name: str, patience_s: float = 0) -> None:
+        """Create a client that repeats a request for `patience_s` seconds after a transient error.
+
+        Raise a usage error if `name` cannot be the name of a keyspace.
+        """
         if not NAME_PATTERN.fullmatch(name):
             raise usage(f"{name!r} is not a valid name for a keyspace", NAME_RULE)
         self.admin = admin
         self.name = name
+        self._retrier = Retrier(patience_s)
 
     def read(self, **operation: Any) -> pb.KeyspaceResponse:
         """Send a request that needs read permission. The arguments are fields of `KeyspaceRequest`."""
-        return _call(self.admin, "Keyspace", pb.KeyspaceRequest(keyspace=self.name, **operation))
+        return self._call("Keyspace", pb.KeyspaceRequest(keyspace=self.name, **operation))
 
     def change(self, **operation: Any) -> pb.KeyspaceResponse:
         """Send a request that needs the role admin. The arguments are fields of `KeyspaceRequest`."""
-        return _call(self.admin, "ChangeKeyspace", pb.KeyspaceRequest(keyspace=self.name, **operation))
+        return self._call("ChangeKeyspace", pb.KeyspaceRequest(keyspace=self.name, **operation))
+
+    def change_once(self, kind: str, **operation: Any) -> None:
+        """Do the same as `change` for a request that is refused with `kind` once it has taken effect."""
+        try:
+            self.change(**operation)
+        except CliError as error:
+            if kind_of(error) != kind:
+                raise
+
+    def _call(self, method: str, request: pb.KeyspaceRequest) -> pb.KeyspaceResponse:
+        return self._retrier.call(
+            partial(_call, self.admin, method, request),
+            lambda error: error.reason == "OVERLOADED" and request.range.limit > 1,  # See `keys`.
+        )
 
     def call_all(
         self, method: str, operations: Sequence[dict[str, Any]], ignored: Sequence[str] = ()
@@ -62,14 +80,7 @@ class KeyspaceClient:
         responses: list[pb.KeyspaceResponse] = []
         for first in range(0, len(operations), IN_FLIGHT_MAX):
             part = operations[first : first + IN_FLIGHT_MAX]
-            for delay_s in (*OVERLOAD_DELAYS_S, None):
-                try:
-                    responses += _at_any_node(self.admin, method, partial(send, part))
-                    break
-                except CliError as error:
-                    if error.reason != "OVERLOADED" or delay_s is None:
-                        raise
-                    time.sleep(delay_s)
+            responses += self._retrier.call(partial(_at_any_node, self.admin, method, partial(send, part)))
         return responses
 
     def status(self) -> pb.KeyspaceStatus:
