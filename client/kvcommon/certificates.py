@@ -53,12 +53,13 @@ class Certificate:
 
     @property
     def common_name(self) -> str:
-        """The common name, which etcd takes as the user. It is empty unless there is exactly one."""
+        """The common name, which etcd takes as the user. It is empty unless it is unique and printable."""
         try:
             names = self.parsed.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
-        except ValueError:
+        except (ValueError, TypeError, KeyError):  # OpenSSL accepts more types of values than cryptography.
             return ""
-        return str(names[0].value) if len(names) == 1 else ""
+        name = names[0].value if len(names) == 1 else ""
+        return name if isinstance(name, str) and name.isprintable() else ""
 
     def is_issued_by(self, authority: Certificate) -> bool:
         """Return True if `authority` is the direct issuer, by name and by signature."""

@@ -129,13 +129,17 @@ class Port:
         self._credentials = kvwire.ServerCredentials(None, allow_plaintext=True)
         add_methods(self.server, backend)
 
-    async def start(self) -> None:
-        """Start listening. Raise `OSError` if the address cannot be bound."""
+    def bind(self) -> None:
+        """Start listening, so that connections wait for `start`. Raise `OSError` if that fails."""
         self.reload_tls()
         try:
             self.server.add_secure_port(as_target(self._listen), self._credentials)
         except RuntimeError as error:
             raise cannot_listen(self._listen, f"etcd.listen.{self._backend.keyspace}", error) from error
+        self.server.queue_connections()
+
+    async def start(self) -> None:
+        """Start serving."""
         await self.server.start()
         self._backend.tasks.start(announce(self._backend), "announce a keyspace's port")
 
@@ -144,10 +148,15 @@ class Port:
         before = self._tls
         tls = self._tls = self._backend.authenticator.tls_of(self._backend.keyspace)
         self._credentials.context = tls.etcd_context if tls else None
-        self.server.header_filter = self._check_headers if tls else None
+        self.update_header_filter()
         if tls and before and tls.trusts_less_than(before):
             self.server.evict(tls.needs_new_handshake, EVICTION_GRACE)
             self._http.evict(tls.needs_new_handshake, EVICTION_GRACE)
+
+    def update_header_filter(self) -> None:
+        """Check the headers of each call unless the port has neither TLS nor users."""
+        is_guarded = self._tls is not None or self._backend.authenticator.has_users(self._backend.keyspace)
+        self.server.header_filter = self._check_headers if is_guarded else None
 
     def _check_headers(self, call: kvwire.ServerCall) -> bool:
         """Authenticate a call from its headers, so that anonymous clients cannot send large messages."""

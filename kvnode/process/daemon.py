@@ -229,11 +229,15 @@ class Process:
         port = await self._server.listener.start()
         self._etcd_ports = self._server.etcd_ports
         for etcd_port in self._etcd_ports:
-            await etcd_port.start()
-        self._tasks.start(self._fetch_access_rules(), "rules")
+            etcd_port.bind()
+        fetching = self._tasks.start(self._fetch_access_rules(), "rules")
         # A rolling restart may stop the next node as soon as this one is ready, so the peers must already
         # know that this node is catching up.
         await node.peers.heartbeats.wait_announced(loop.time() + FIRST_HEARTBEAT_TIMEOUT)
+        if fetching is not None and self._etcd_ports:
+            await asyncio.wait([fetching])  # Until then, the ports would reject their clients.
+        for etcd_port in self._etcd_ports:
+            await etcd_port.start()
         self._server.set_health({"": True, KV_SERVICE: True})
         if self._metrics is not None:
             self._metrics.node = RunningNode(metrics, self._why_not_ready)
@@ -334,12 +338,14 @@ class Process:
 
     async def _fetch_access_rules(self) -> None:
         authenticator = self._authenticator
-        if authenticator.tls is not None or authenticator.ports or authenticator.rules.epoch:
+        if authenticator.tls is not None or self._etcd_ports or authenticator.rules.epoch:
             await self._node.membership.controller.exchange()
         authenticator.has_current_rules = True
 
     def _on_map(self, cluster_map: ClusterMap) -> None:
         self._authenticator.apply_cluster_map(cluster_map)
+        for etcd_port in self._etcd_ports:
+            etcd_port.update_header_filter()
 
     def _on_certificates(self) -> None:
         self._transport.use(self._certificates.for_peers)

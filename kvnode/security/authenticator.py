@@ -30,7 +30,15 @@ from kvnode.protocol.placement.cluster_map import ClusterMap, member_of
 from kvnode.security.active_calls import ActiveCalls
 from kvnode.security.audit import FIRST_USE, Audit
 from kvnode.security.principal import ALL, ANONYMOUS, Permissions, Principal
-from kvnode.security.rbac import ADMIN, ETCD_NAME_SIZE_MAX, keyspace_of, password_of, permissions_of, user_of
+from kvnode.security.rbac import (
+    ADMIN,
+    ETCD_NAME_SIZE_MAX,
+    keyspace_of,
+    keyspaces_with_users,
+    password_of,
+    permissions_of,
+    user_of,
+)
 
 if TYPE_CHECKING:
     from kvcommon.certificates import Certificate
@@ -39,6 +47,9 @@ if TYPE_CHECKING:
 
 Connection = Mapping[str, Sequence[bytes]]
 CACHE_SIZE_MAX: Final = 10_000
+CACHED_PEM_SIZE_BYTES_MAX: Final = 4_096
+"""A larger certificate is cached by its hash, because a port's client CA can issue any number of them."""
+SERIAL_DIGITS_MAX: Final = 40
 IN_USE_S: Final = 600.0
 """A credential appears in the metrics for this many seconds after its last call."""
 
@@ -89,7 +100,7 @@ class Authenticator:
         self.map = cluster_map
         self.rules = cluster_map.access
         self._tokens = {token.id: token for token in self.rules.tokens}
-        self._keyspaces_with_users = {keyspace_of(user.name) for user in self.rules.users} - {""}
+        self._keyspaces_with_users = keyspaces_with_users(self.rules)
         self._principals.clear()
         if has_new_rules:
             self.active_calls.reauthorize_all()
@@ -150,6 +161,8 @@ class Authenticator:
                 authorization = value
         port = self.ports.get(keyspace)
         is_open = port is None and "kvt_" not in authorization and keyspace not in self._keyspaces_with_users
+        if keyspace and is_open and (self.tls is None or _is_plaintext(connection)):
+            self._require_current_rules()  # The keyspace may have got its first user while the node was down.
         if self.tls is None and is_open:
             return ANONYMOUS
         try:
@@ -162,8 +175,9 @@ class Authenticator:
                     self._record_use(peer.rpartition(":")[0], ANONYMOUS, peer, 0.0)
                     return ANONYMOUS
                 self._check_plaintext_token(authorization, peer)
-            presented = authorization or connection.get("x509_pem_cert", (b"",))[0]
-            caller = self._principals.get((keyspace, presented)) or self._look_up(keyspace, presented)
+            pem = connection.get("x509_pem_cert", (b"",))[0]
+            caller = self._principals.get((keyspace, authorization or _cache_key(pem)))
+            caller = caller or self._look_up(keyspace, authorization, pem)
             return self._check_expiry(caller, peer)
         except Unauthenticated as error:
             if not authorization:  # etcd's clients would try to replace a token that they do not have.
@@ -186,12 +200,12 @@ class Authenticator:
                 f"this port requires a certificate from the CA in etcd.client_ca_file.{keyspace}",
                 kind="no_token",
             )
-        holder = self._holders.get((keyspace, pem))
+        holder = self._holders.get((keyspace, _cache_key(pem)))
         if holder is None:
             if len(self._holders) >= CACHE_SIZE_MAX:
                 self._holders.clear()
             certificate = _parse(pem)
-            holder = self._holders[keyspace, pem] = _with_whole_keyspace(
+            holder = self._holders[keyspace, _cache_key(pem)] = _with_whole_keyspace(
                 keyspace,
                 certificate.common_name[:ETCD_NAME_SIZE_MAX],
                 _foreign_credential(certificate, keyspace),
@@ -222,20 +236,17 @@ class Authenticator:
         self._record_use(caller.credential, caller, peer, now)
         return caller
 
-    def _look_up(self, keyspace: str, presented: str | bytes) -> Principal:
-        if not presented:
+    def _look_up(self, keyspace: str, authorization: str, pem: bytes) -> Principal:
+        if not authorization and not pem:
             raise Unauthenticated("the call has neither a certificate nor a token", kind="no_user")
         if len(self._principals) >= CACHE_SIZE_MAX:
             self._principals.clear()
-        if isinstance(presented, str):
-            caller = self._by_token(presented)
-        else:
-            caller = self._by_certificate(presented, keyspace)
+        caller = self._by_token(authorization) if authorization else self._by_certificate(pem, keyspace)
         home = keyspace_of(caller.name)
         if home != keyspace and (home or keyspace in self.ports):
             where = f"the port of keyspace {home}" if home else "ports that have the node's certificate"
             raise Unauthenticated(f"{caller} can connect only to {where}")
-        self._principals[keyspace, presented] = caller
+        self._principals[keyspace, authorization or _cache_key(pem)] = caller
         return caller
 
     def _by_token(self, authorization: str) -> Principal:
@@ -298,7 +309,8 @@ class Authenticator:
                 "the certificate does not identify a user: it needs exactly one common name"
             )
         name = f"{keyspace}/{common_name}"
-        if keyspace not in self.ports and user_of(self.rules, name) is None:
+        # A name has only one meaning, or deleting the keyspace's user would promote its certificate.
+        if keyspace not in self.ports and keyspace not in self._keyspaces_with_users:
             if common_name != ADMIN and "/" not in common_name and user_of(self.rules, common_name):
                 name = common_name
         caller = self._user(name, _foreign_credential(certificate, keyspace), expiries, "")
@@ -373,6 +385,10 @@ def _is_plaintext(connection: Connection) -> bool:
     return b"ssl" not in connection.get("transport_security_type", ())
 
 
+def _cache_key(pem: bytes) -> bytes:
+    return pem if len(pem) <= CACHED_PEM_SIZE_BYTES_MAX else hashlib.sha256(pem).digest()
+
+
 def _parse(pem: bytes) -> Certificate:
     # Imported lazily, so that a node without TLS does not load `cryptography`.
     from kvcommon.certificates import read_certificates
@@ -385,7 +401,8 @@ def _parse(pem: bytes) -> Certificate:
 
 def _foreign_credential(certificate: Certificate, keyspace: str) -> str:
     """Describe a certificate with its port, because another CA may reuse the serial number of an admin."""
-    return f"certificate {certificate.parsed.serial_number:x} on the port of {keyspace}"
+    serial = f"{certificate.parsed.serial_number:x}"
+    return f"certificate {serial[:SERIAL_DIGITS_MAX]} on the port of {keyspace}"
 
 
 def _with_whole_keyspace(keyspace: str, name: str, credential: str, expiries: list[Expiry]) -> Principal:
@@ -393,5 +410,11 @@ def _with_whole_keyspace(keyspace: str, name: str, credential: str, expiries: li
     whole = (prefix_of(keyspace),)
     expires = min(expiries).expires_at if expiries else math.inf
     return Principal(
-        "user", f"{keyspace}/{name}", Permissions(whole, whole), credential, expires, expiries=tuple(expiries)
+        "user",
+        f"{keyspace}/{name}",
+        Permissions(whole, whole),
+        credential,
+        expires,
+        expiries=tuple(expiries),
+        shared_name=f"{keyspace}/",
     )

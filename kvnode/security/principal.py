@@ -71,11 +71,13 @@ class Principal:
     """
     first_number: int = 0
     """The number that owns the user's request ids. It never changes, or a retry would execute again."""
+    shared_name: str = ""
+    """The name under which per-user limits count callers who can choose their own `name`."""
 
     @property
     def user(self) -> str:
-        """The name of a user; empty for a node and for an anonymous caller."""
-        return self.name if self.kind == "user" else ""
+        """The name of a user in per-user limits; empty for a node and for an anonymous caller."""
+        return (self.shared_name or self.name) if self.kind == "user" else ""
 
     def __str__(self) -> str:
         return f"{self.kind} {self.name}" if self.kind else "anonymous"

@@ -47,6 +47,11 @@ def keyspace_of(user: str) -> str:
     return keyspace if slash else ""
 
 
+def keyspaces_with_users(rules: AccessRules) -> set[str]:
+    """Return the keyspaces that have users of their own, or whose ports stay closed after they had some."""
+    return {*rules.closed_keyspaces, *(keyspace_of(user.name) for user in rules.users)} - {""}
+
+
 def password_of(rules: AccessRules, user: str) -> AccessToken | None:
     """Return the token that stands for the user's password, or None."""
     return next((token for token in rules.tokens if token.from_password and token.user == user), None)
@@ -179,8 +184,22 @@ def _next_number(rules: AccessRules, taken: set[int]) -> int:
 
 def _delete_user(rules: AccessRules, name: str) -> None:
     _check_name("delete_user", name)
+    # A revocation must not give anyone more: without users, a port without TLS would be open.
+    if keyspace_of(name) and user_of(rules, name) is not None:
+        rules.closed_keyspaces[:] = sorted({*rules.closed_keyspaces, keyspace_of(name)})
     _replace(rules.users, "name", name)
     _replace(rules.tokens, "user", name)
+
+
+def _open_port(rules: AccessRules, keyspace: str) -> None:
+    if not NAME_PATTERN.fullmatch(keyspace):
+        raise InvalidRequest("open_port", "must be the name of a keyspace")
+    for user in rules.users:
+        if keyspace_of(user.name) == keyspace:
+            raise ChangeRefused(
+                f"keyspace {keyspace} still has the user {user.name}: delete its users with kvctl user delete"
+            )
+    rules.closed_keyspaces[:] = [name for name in rules.closed_keyspaces if name != keyspace]
 
 
 def _set_password(rules: AccessRules, request: AccessPassword) -> None:
@@ -256,6 +275,7 @@ _CHANGES: dict[str, Any] = {
     "set_user": _set_user,
     "resume_users": _resume_users,
     "delete_user": _delete_user,
+    "open_port": _open_port,
     "set_password": _set_password,
     "add_token": _add_token,
     "revoke_token": _revoke_token,

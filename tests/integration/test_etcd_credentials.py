@@ -5,6 +5,7 @@ from __future__ import annotations
 import http.client
 import json
 import os
+import socket
 import ssl
 import subprocess
 import sys
@@ -293,6 +294,9 @@ def test_a_password_works_at_every_node_until_it_changes() -> None:
         assert outcomes("") == {"OK"}
         kvctl(cluster, "user", "set", "default/root", "admin")
         assert outcomes("") == {NO_USER}
+        with EtcdClient(cluster.nodes[0].etcd_address) as client, pytest.raises(grpc.RpcError) as refused:
+            client.call("Authenticate", name="a" * 100_000, password="a")
+        assert refused.value.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
         assert kvctl(cluster, "user", "password", "default/root", stdin="first secret\n")["changed"]
         token = log_in("first secret")
         assert not kvctl(cluster, "user", "password", "default/root", stdin="first secret")["changed"]
@@ -311,8 +315,14 @@ def test_a_password_works_at_every_node_until_it_changes() -> None:
             log_in("first secret")
         harness.await_log(cluster, "n3", "wrong password for user default/root")
         second = log_in("second secret")
-        kvctl(cluster, "user", "set", "default/other", "admin")
         kvctl(cluster, "user", "delete", "default/root")
         assert outcomes(second) == {INVALID_TOKEN}
+        assert outcomes("") == {NO_USER}
+        cluster.stop("n3")
+        kvctl(cluster, "user", "open-port", "default")
+        cluster.start("n3")
+        with socket.create_connection(("127.0.0.1", int(cluster.nodes[-1].etcd_address.rpartition(":")[2]))):
+            pass  # The port queues connections while the node asks for the rules.
+        harness.until(lambda: outcomes("") == {"OK"})
         logs = "".join(node.log_path.read_text() for node in cluster.nodes)
         assert not [secret for secret in ("first secret", "second secret", token[-64:]) if secret in logs]

@@ -14,7 +14,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15kvapi/v1/access.proto\x12\x08kvapi.v1\"W\n\nAccessRole\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04read\x18\x02 \x03(\x0c\x12\r\n\x05write\x18\x03 \x03(\x0c\x12\x0f\n\x07operate\x18\x04 \x01(\x08\x12\r\n\x05\x61\x64min\x18\x05 \x01(\x08\"b\n\nAccessUser\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05roles\x18\x02 \x03(\t\x12\x0e\n\x06number\x18\x03 \x01(\r\x12\x11\n\tsuspended\x18\x04 \x01(\x08\x12\x14\n\x0c\x66irst_number\x18\x05 \x01(\r\"\x84\x01\n\x0b\x41\x63\x63\x65ssToken\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x0e\n\x06sha256\x18\x03 \x01(\x0c\x12\x12\n\nexpires_ms\x18\x04 \x01(\x04\x12\x12\n\ncreated_ms\x18\x05 \x01(\x04\x12\x0c\n\x04salt\x18# \x01(\x0c\x12\x15\n\rfrom_password\x18$ \x01(\x08\"g\n\x0e\x41\x63\x63\x65ssPassword\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\x12$\n\x05token\x18\x03 \x01(\x0b\x32\x15.kvapi.v1.AccessToken\x12\x0f\n\x07same_as\x18\x04 \x01(\t\"\xa2\x01\n\x0b\x41\x63\x63\x65ssRules\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12#\n\x05roles\x18\x02 \x03(\x0b\x32\x14.kvapi.v1.AccessRole\x12#\n\x05users\x18\x03 \x03(\x0b\x32\x14.kvapi.v1.AccessUser\x12%\n\x06tokens\x18\x04 \x03(\x0b\x32\x15.kvapi.v1.AccessToken\x12\x13\n\x0blast_number\x18\x05 \x01(\r\"\x0f\n\rWhoAmIRequest\"k\n\x0eWhoAmIResponse\x12\x0e\n\x06\x63\x61ller\x18\x01 \x01(\t\x12\x12\n\ncredential\x18\x02 \x01(\t\x12\x12\n\nexpires_ms\x18\x03 \x01(\x04\x12!\n\x03may\x18\x04 \x01(\x0b\x32\x14.kvapi.v1.AccessRole\"\x13\n\x11ListAccessRequest\":\n\x12ListAccessResponse\x12$\n\x05rules\x18\x01 \x01(\x0b\x32\x15.kvapi.v1.AccessRules\"\xc4\x02\n\x13\x43hangeAccessRequest\x12(\n\x08set_role\x18\x01 \x01(\x0b\x32\x14.kvapi.v1.AccessRoleH\x00\x12\x15\n\x0b\x64\x65lete_role\x18\x02 \x01(\tH\x00\x12(\n\x08set_user\x18\x03 \x01(\x0b\x32\x14.kvapi.v1.AccessUserH\x00\x12\x15\n\x0b\x64\x65lete_user\x18\x04 \x01(\tH\x00\x12*\n\tadd_token\x18\x05 \x01(\x0b\x32\x15.kvapi.v1.AccessTokenH\x00\x12\x16\n\x0crevoke_token\x18\x06 \x01(\tH\x00\x12+\n\x0cresume_users\x18\x07 \x01(\x0b\x32\x13.kvapi.v1.UserNamesH\x00\x12\x30\n\x0cset_password\x18# \x01(\x0b\x32\x18.kvapi.v1.AccessPasswordH\x00\x42\x08\n\x06\x63hange\"\x1a\n\tUserNames\x12\r\n\x05names\x18\x01 \x03(\t\"7\n\x14\x43hangeAccessResponse\x12\x0f\n\x07\x63hanged\x18\x01 \x01(\x08\x12\x0e\n\x06untold\x18\x02 \x03(\t2\xdd\x01\n\x06\x41\x63\x63\x65ss\x12;\n\x06WhoAmI\x12\x17.kvapi.v1.WhoAmIRequest\x1a\x18.kvapi.v1.WhoAmIResponse\x12G\n\nListAccess\x12\x1b.kvapi.v1.ListAccessRequest\x1a\x1c.kvapi.v1.ListAccessResponse\x12M\n\x0c\x43hangeAccess\x12\x1d.kvapi.v1.ChangeAccessRequest\x1a\x1e.kvapi.v1.ChangeAccessResponseB,\n\x0fkvnode.kvapi.v1P\x01Z\x17kvnode/kvapi/v1;kvapiv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15kvapi/v1/access.proto\x12\x08kvapi.v1\"W\n\nAccessRole\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04read\x18\x02 \x03(\x0c\x12\r\n\x05write\x18\x03 \x03(\x0c\x12\x0f\n\x07operate\x18\x04 \x01(\x08\x12\r\n\x05\x61\x64min\x18\x05 \x01(\x08\"b\n\nAccessUser\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05roles\x18\x02 \x03(\t\x12\x0e\n\x06number\x18\x03 \x01(\r\x12\x11\n\tsuspended\x18\x04 \x01(\x08\x12\x14\n\x0c\x66irst_number\x18\x05 \x01(\r\"\x84\x01\n\x0b\x41\x63\x63\x65ssToken\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x0e\n\x06sha256\x18\x03 \x01(\x0c\x12\x12\n\nexpires_ms\x18\x04 \x01(\x04\x12\x12\n\ncreated_ms\x18\x05 \x01(\x04\x12\x0c\n\x04salt\x18# \x01(\x0c\x12\x15\n\rfrom_password\x18$ \x01(\x08\"g\n\x0e\x41\x63\x63\x65ssPassword\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\x12$\n\x05token\x18\x03 \x01(\x0b\x32\x15.kvapi.v1.AccessToken\x12\x0f\n\x07same_as\x18\x04 \x01(\t\"\xbc\x01\n\x0b\x41\x63\x63\x65ssRules\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12#\n\x05roles\x18\x02 \x03(\x0b\x32\x14.kvapi.v1.AccessRole\x12#\n\x05users\x18\x03 \x03(\x0b\x32\x14.kvapi.v1.AccessUser\x12%\n\x06tokens\x18\x04 \x03(\x0b\x32\x15.kvapi.v1.AccessToken\x12\x13\n\x0blast_number\x18\x05 \x01(\r\x12\x18\n\x10\x63losed_keyspaces\x18# \x03(\t\"\x0f\n\rWhoAmIRequest\"k\n\x0eWhoAmIResponse\x12\x0e\n\x06\x63\x61ller\x18\x01 \x01(\t\x12\x12\n\ncredential\x18\x02 \x01(\t\x12\x12\n\nexpires_ms\x18\x03 \x01(\x04\x12!\n\x03may\x18\x04 \x01(\x0b\x32\x14.kvapi.v1.AccessRole\"\x13\n\x11ListAccessRequest\":\n\x12ListAccessResponse\x12$\n\x05rules\x18\x01 \x01(\x0b\x32\x15.kvapi.v1.AccessRules\"\xd9\x02\n\x13\x43hangeAccessRequest\x12(\n\x08set_role\x18\x01 \x01(\x0b\x32\x14.kvapi.v1.AccessRoleH\x00\x12\x15\n\x0b\x64\x65lete_role\x18\x02 \x01(\tH\x00\x12(\n\x08set_user\x18\x03 \x01(\x0b\x32\x14.kvapi.v1.AccessUserH\x00\x12\x15\n\x0b\x64\x65lete_user\x18\x04 \x01(\tH\x00\x12*\n\tadd_token\x18\x05 \x01(\x0b\x32\x15.kvapi.v1.AccessTokenH\x00\x12\x16\n\x0crevoke_token\x18\x06 \x01(\tH\x00\x12+\n\x0cresume_users\x18\x07 \x01(\x0b\x32\x13.kvapi.v1.UserNamesH\x00\x12\x30\n\x0cset_password\x18# \x01(\x0b\x32\x18.kvapi.v1.AccessPasswordH\x00\x12\x13\n\topen_port\x18$ \x01(\tH\x00\x42\x08\n\x06\x63hange\"\x1a\n\tUserNames\x12\r\n\x05names\x18\x01 \x03(\t\"7\n\x14\x43hangeAccessResponse\x12\x0f\n\x07\x63hanged\x18\x01 \x01(\x08\x12\x0e\n\x06untold\x18\x02 \x03(\t2\xdd\x01\n\x06\x41\x63\x63\x65ss\x12;\n\x06WhoAmI\x12\x17.kvapi.v1.WhoAmIRequest\x1a\x18.kvapi.v1.WhoAmIResponse\x12G\n\nListAccess\x12\x1b.kvapi.v1.ListAccessRequest\x1a\x1c.kvapi.v1.ListAccessResponse\x12M\n\x0c\x43hangeAccess\x12\x1d.kvapi.v1.ChangeAccessRequest\x1a\x1e.kvapi.v1.ChangeAccessResponseB,\n\x0fkvnode.kvapi.v1P\x01Z\x17kvnode/kvapi/v1;kvapiv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -31,21 +31,21 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['_ACCESSPASSWORD']._serialized_start=359
   _globals['_ACCESSPASSWORD']._serialized_end=462
   _globals['_ACCESSRULES']._serialized_start=465
-  _globals['_ACCESSRULES']._serialized_end=627
-  _globals['_WHOAMIREQUEST']._serialized_start=629
-  _globals['_WHOAMIREQUEST']._serialized_end=644
-  _globals['_WHOAMIRESPONSE']._serialized_start=646
-  _globals['_WHOAMIRESPONSE']._serialized_end=753
-  _globals['_LISTACCESSREQUEST']._serialized_start=755
-  _globals['_LISTACCESSREQUEST']._serialized_end=774
-  _globals['_LISTACCESSRESPONSE']._serialized_start=776
-  _globals['_LISTACCESSRESPONSE']._serialized_end=834
-  _globals['_CHANGEACCESSREQUEST']._serialized_start=837
-  _globals['_CHANGEACCESSREQUEST']._serialized_end=1161
-  _globals['_USERNAMES']._serialized_start=1163
-  _globals['_USERNAMES']._serialized_end=1189
-  _globals['_CHANGEACCESSRESPONSE']._serialized_start=1191
-  _globals['_CHANGEACCESSRESPONSE']._serialized_end=1246
-  _globals['_ACCESS']._serialized_start=1249
-  _globals['_ACCESS']._serialized_end=1470
+  _globals['_ACCESSRULES']._serialized_end=653
+  _globals['_WHOAMIREQUEST']._serialized_start=655
+  _globals['_WHOAMIREQUEST']._serialized_end=670
+  _globals['_WHOAMIRESPONSE']._serialized_start=672
+  _globals['_WHOAMIRESPONSE']._serialized_end=779
+  _globals['_LISTACCESSREQUEST']._serialized_start=781
+  _globals['_LISTACCESSREQUEST']._serialized_end=800
+  _globals['_LISTACCESSRESPONSE']._serialized_start=802
+  _globals['_LISTACCESSRESPONSE']._serialized_end=860
+  _globals['_CHANGEACCESSREQUEST']._serialized_start=863
+  _globals['_CHANGEACCESSREQUEST']._serialized_end=1208
+  _globals['_USERNAMES']._serialized_start=1210
+  _globals['_USERNAMES']._serialized_end=1236
+  _globals['_CHANGEACCESSRESPONSE']._serialized_start=1238
+  _globals['_CHANGEACCESSRESPONSE']._serialized_end=1293
+  _globals['_ACCESS']._serialized_start=1296
+  _globals['_ACCESS']._serialized_end=1517
 # @@protoc_insertion_point(module_scope)

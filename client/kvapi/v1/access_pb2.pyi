@@ -64,18 +64,20 @@ class AccessPassword(_message.Message):
     def __init__(self, user: _Optional[str] = ..., password: _Optional[str] = ..., token: _Optional[_Union[AccessToken, _Mapping]] = ..., same_as: _Optional[str] = ...) -> None: ...
 
 class AccessRules(_message.Message):
-    __slots__ = ("epoch", "roles", "users", "tokens", "last_number")
+    __slots__ = ("epoch", "roles", "users", "tokens", "last_number", "closed_keyspaces")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     ROLES_FIELD_NUMBER: _ClassVar[int]
     USERS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     LAST_NUMBER_FIELD_NUMBER: _ClassVar[int]
+    CLOSED_KEYSPACES_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     roles: _containers.RepeatedCompositeFieldContainer[AccessRole]
     users: _containers.RepeatedCompositeFieldContainer[AccessUser]
     tokens: _containers.RepeatedCompositeFieldContainer[AccessToken]
     last_number: int
-    def __init__(self, epoch: _Optional[int] = ..., roles: _Optional[_Iterable[_Union[AccessRole, _Mapping]]] = ..., users: _Optional[_Iterable[_Union[AccessUser, _Mapping]]] = ..., tokens: _Optional[_Iterable[_Union[AccessToken, _Mapping]]] = ..., last_number: _Optional[int] = ...) -> None: ...
+    closed_keyspaces: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, epoch: _Optional[int] = ..., roles: _Optional[_Iterable[_Union[AccessRole, _Mapping]]] = ..., users: _Optional[_Iterable[_Union[AccessUser, _Mapping]]] = ..., tokens: _Optional[_Iterable[_Union[AccessToken, _Mapping]]] = ..., last_number: _Optional[int] = ..., closed_keyspaces: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class WhoAmIRequest(_message.Message):
     __slots__ = ()
@@ -104,7 +106,7 @@ class ListAccessResponse(_message.Message):
     def __init__(self, rules: _Optional[_Union[AccessRules, _Mapping]] = ...) -> None: ...
 
 class ChangeAccessRequest(_message.Message):
-    __slots__ = ("set_role", "delete_role", "set_user", "delete_user", "add_token", "revoke_token", "resume_users", "set_password")
+    __slots__ = ("set_role", "delete_role", "set_user", "delete_user", "add_token", "revoke_token", "resume_users", "set_password", "open_port")
     SET_ROLE_FIELD_NUMBER: _ClassVar[int]
     DELETE_ROLE_FIELD_NUMBER: _ClassVar[int]
     SET_USER_FIELD_NUMBER: _ClassVar[int]
@@ -113,6 +115,7 @@ class ChangeAccessRequest(_message.Message):
     REVOKE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     RESUME_USERS_FIELD_NUMBER: _ClassVar[int]
     SET_PASSWORD_FIELD_NUMBER: _ClassVar[int]
+    OPEN_PORT_FIELD_NUMBER: _ClassVar[int]
     set_role: AccessRole
     delete_role: str
     set_user: AccessUser
@@ -121,7 +124,8 @@ class ChangeAccessRequest(_message.Message):
     revoke_token: str
     resume_users: UserNames
     set_password: AccessPassword
-    def __init__(self, set_role: _Optional[_Union[AccessRole, _Mapping]] = ..., delete_role: _Optional[str] = ..., set_user: _Optional[_Union[AccessUser, _Mapping]] = ..., delete_user: _Optional[str] = ..., add_token: _Optional[_Union[AccessToken, _Mapping]] = ..., revoke_token: _Optional[str] = ..., resume_users: _Optional[_Union[UserNames, _Mapping]] = ..., set_password: _Optional[_Union[AccessPassword, _Mapping]] = ...) -> None: ...
+    open_port: str
+    def __init__(self, set_role: _Optional[_Union[AccessRole, _Mapping]] = ..., delete_role: _Optional[str] = ..., set_user: _Optional[_Union[AccessUser, _Mapping]] = ..., delete_user: _Optional[str] = ..., add_token: _Optional[_Union[AccessToken, _Mapping]] = ..., revoke_token: _Optional[str] = ..., resume_users: _Optional[_Union[UserNames, _Mapping]] = ..., set_password: _Optional[_Union[AccessPassword, _Mapping]] = ..., open_port: _Optional[str] = ...) -> None: ...
 
 class UserNames(_message.Message):
     __slots__ = ("names",)

@@ -213,6 +213,20 @@ def delete_user(context: Context, name: Name) -> Result:
     return _change(context, "deleted", f"there is no user {name}", delete_user=name)
 
 
+@command(users, "open-port")
+def open_port(
+    context: Context,
+    keyspace: Annotated[
+        str, typer.Argument(metavar="KEYSPACE", help="A keyspace whose users were all deleted.")
+    ],
+) -> Result:
+    """Treat a keyspace as if it had never had users.
+
+    A port without TLS requires a password even after its last user is deleted. This opens it to everyone.
+    """
+    return _change(context, f"keyspace {keyspace} no longer requires its own users", open_port=keyspace)
+
+
 @command(users, "resume")
 def resume_users(
     context: Context,

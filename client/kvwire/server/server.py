@@ -32,7 +32,7 @@ from kvwire.core.protocol import H2Protocol
 from kvwire.server.call import ServerCall
 from kvwire.server.connection import ServerConnection
 from kvwire.server.dispatcher import Dispatcher
-from kvwire.server.listener import Listener
+from kvwire.server.listener import BACKLOG, Listener
 from kvwire.server.method import InlineHandler, Method
 from kvwire.server.throttled_log import ThrottledLog
 
@@ -194,6 +194,11 @@ class Server(grpc.aio.Server):
         if isinstance(name, str) and name:
             self._paths.append(name)
         return 1
+
+    def queue_connections(self) -> None:
+        """Let connections to the bound ports wait for `start`, instead of refusing them. Raises OSError."""
+        for sock, _ in self._bound:
+            sock.listen(BACKLOG)
 
     async def start(self) -> None:
         """Start listening, unless already started. Raises UsageError if the server has been stopped."""

@@ -38,7 +38,7 @@ class MethodAuthorizer:
     def __init__(self, authenticator: Authenticator, path: str, keyspace: str = "") -> None:
         """Authorize the calls on the port of `keyspace`, or on the node's own port if that is empty."""
         self._authenticator = authenticator
-        self._keyspace = keyspace
+        self.keyspace = keyspace
         self.path = path
         self.policy = POLICIES.get(path, DENY_ALL)
         self.runs_to_completion = bool(self.policy.permission) and self.policy.audited == CHANGE
@@ -53,7 +53,7 @@ class MethodAuthorizer:
 
         Raise the errors of `Authenticator.authenticate`, or that of `policy.denied`.
         """
-        caller = self._authenticator.authenticate(connection, metadata, peer, self._keyspace)
+        caller = self._authenticator.authenticate(connection, metadata, peer, self.keyspace)
         right = self.policy.permission
         if right and not getattr(caller.permissions, right, False):
             raise policy.denied(caller, f"call {self.path[1:]}: {policy.REQUIREMENTS[right]}")

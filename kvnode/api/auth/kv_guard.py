@@ -6,6 +6,7 @@ caller that has lost the permission for it.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import kvwire
@@ -74,7 +75,33 @@ class KvGuard:
         served: Call = call
         if caller is not ANONYMOUS or is_audited:
             served = _AuthorizedCall(self._authenticator, self._authorizer, caller, call, request, is_audited)
+        if caller is ANONYMOUS and self._authorizer.keyspace:
+            call.last_check = partial(
+                self._check_still_open,
+                self._authenticator.map,
+                call.connection,
+                call.metadata,
+                call.peer,
+                request,
+            )
         self._service.serve(self._method, served, request, len(message), user)
+
+    def _check_still_open(
+        self,
+        admitted_under: object,
+        connection: Any,
+        metadata: Any,
+        peer: str,
+        request: Any,
+        outcome: bytes | KvnodeError,
+    ) -> bytes | KvnodeError:
+        """Return the outcome of an anonymous call, or an error if its keyspace has got a user meanwhile."""
+        if self._authenticator.map is not admitted_under:
+            try:
+                self._authorizer.reauthorize(ANONYMOUS, connection, metadata, peer, request)
+            except KvnodeError as error:
+                return self._authorizer.audit_denial(error, peer)
+        return outcome
 
 
 class _AuthorizedCall(Call):

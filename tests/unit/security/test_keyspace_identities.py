@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import hashlib
+import ssl
 import time
+import tracemalloc
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,12 +19,17 @@ from cryptography import x509
 from kvapi.v1.access_pb2 import AccessRules, ChangeAccessRequest
 from kvapi.v1.members_pb2 import ClusterMap
 from kvcommon.lease_ids import MIGRATED_OWNER
+from kvnode.api.auth.authorizer import MethodAuthorizer
 from kvnode.api.auth.describe import describe
+from kvnode.api.auth.kv_guard import KvGuard
+from kvnode.api.client_calls import ClientCall
+from kvnode.api.methods import KEYSPACE
 from kvnode.backup.coordinator import header_of
+from kvnode.codec.messages import EtcdPutRequest, EtcdRangeRequest, KeyspaceRequest
 from kvnode.config.settings import Config, ConfigError
 from kvnode.doctor.certificates import check_certificates
 from kvnode.doctor.target import inspect_target
-from kvnode.errors import InvalidRequest, Unauthenticated
+from kvnode.errors import ChangeRefused, InvalidRequest, OutcomeUnknown, Unauthenticated, Unavailable
 from kvnode.membership.generation import inherited_rules
 from kvnode.process import cert_reloader
 from kvnode.process.cert_reloader import CertificateReloader
@@ -149,6 +158,86 @@ async def test_a_plaintext_port_accepts_only_passwords_once_its_keyspace_has_a_u
     node = node_with({}, rules_with({"add_token": token_of("k/a")}, admins=("k/a",)))
     with pytest.raises(Unauthenticated, match="only over TLS"):
         node.authenticate({}, BEARER, REMOTE, "k")
+
+
+async def test_deleting_the_last_user_does_not_open_a_plaintext_port() -> None:
+    deletion = {"delete_user": "k/a"}
+    closed = rules_with(deletion, admins=("k/a",))
+    for rules in (closed, inherited_rules(closed, trust_users=True)):
+        with pytest.raises(Unauthenticated):
+            node_with({}, rules).authenticate({}, [], REMOTE, "k")
+    assert rules_with(deletion) == AccessRules()
+    opened = rules_with(deletion, {"open_port": "k"}, admins=("k/a",))
+    assert node_with({}, opened).authenticate({}, [], REMOTE, "k") is ANONYMOUS
+    with pytest.raises(ChangeRefused, match="still has the user k/b"):
+        rules_with(deletion, {"open_port": "k"}, admins=("k/a", "k/b"))
+
+
+async def test_the_certificate_of_a_deleted_user_does_not_become_a_user_of_the_cluster() -> None:
+    node = node_with(NODE_TLS, rules_with({"delete_user": "k/root"}, admins=("root", "k/root")))
+    with pytest.raises(Unauthenticated, match="no user k/root"):
+        caller(node, Issued("root", CLUSTER_CA, names=[]))
+
+
+async def test_a_starting_node_admits_no_anonymous_client_to_a_keyspace() -> None:
+    """The keyspace may have got its first user while the node was down."""
+    node = node_with({}, AccessRules())
+    node.has_current_rules = False
+    assert node.authenticate({}, [], REMOTE) is ANONYMOUS
+    with pytest.raises(Unavailable):
+        node.authenticate({}, [], REMOTE, "k")
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize(
+    ("operation", "error"),
+    [
+        ({"range": EtcdRangeRequest(key=b"a")}, Unauthenticated),
+        ({"put": EtcdPutRequest(key=b"a")}, OutcomeUnknown),
+    ],
+)
+async def test_an_anonymous_call_in_flight_gets_no_response_once_the_keyspace_has_a_user(
+    operation: dict[str, Any], error: type[Exception]
+) -> None:
+    """A node that lags admits a read, and then receives the rules together with the read index."""
+    node = node_with({}, AccessRules())
+    service: Any = SimpleNamespace(admit=lambda *_: True, serve=lambda *_: None)
+    guard = KvGuard(node, MethodAuthorizer(node, KEYSPACE.path, "k"), KEYSPACE, service)
+    calls = [ClientCall({}, (), REMOTE, None) for _ in range(2)]
+    for call in calls:
+        guard.on_call(call, KeyspaceRequest(keyspace="k", **operation).encode())
+    node.apply_cluster_map(ClusterMap(access=rules_with(admins=("other/a",))))
+    assert calls[0].checked(b"response") == b"response"
+    node.apply_cluster_map(ClusterMap(access=rules_with(admins=("other/a", "k/a"))))
+    assert isinstance(calls[1].checked(b"response"), error)
+
+
+async def test_a_client_ca_cannot_multiply_the_limits_of_a_user() -> None:
+    node = node_with(OWN_TLS | CLIENT_CA | {"etcd.access.k": "any-certificate"}, AccessRules())
+    assert {caller(node, Issued(name, ETCD_CA, names=[])).user for name in "ab"} == {"k/"}
+
+
+async def test_a_node_does_not_retain_large_certificates() -> None:
+    node = node_with(OWN_TLS | CLIENT_CA, rules_with(admins=("k/a",)))
+    names: list[x509.GeneralName] = [x509.DNSName("a" * 60_000)]
+    caller(node, Issued("a", ETCD_CA, names=names))
+    tracemalloc.start()
+    try:
+        for _ in range(20):
+            caller(node, Issued("a", ETCD_CA, names=names))
+        gc.collect()
+        assert tracemalloc.get_traced_memory()[0] < 20 * 30_000
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("encoded", [b"\x0c\x04a\nbc", b"\x03\x04\x00abc"], ids=["line break", "bit string"])
+async def test_a_common_name_that_is_not_printable_text_names_no_user(encoded: bytes) -> None:
+    der = ssl.PEM_cert_to_DER_cert(Issued("name", ETCD_CA, names=[]).pem.decode())
+    pem = ssl.DER_cert_to_PEM_cert(der.replace(b"\x0c\x04name", encoded)).encode()
+    node = node_with(OWN_TLS | CLIENT_CA, AccessRules())
+    with pytest.raises(Unauthenticated, match="does not identify a user"):
+        node.authenticate({**TLS, "x509_pem_cert": [pem]}, [], REMOTE, "k")
 
 
 def test_the_roles_of_a_keyspaces_user_count_only_within_the_keyspace() -> None:
