@@ -8,7 +8,8 @@ ARG BASE=debian:bookworm-slim
 
 FROM ${BASE} AS runtime
 RUN export DEBIAN_FRONTEND=noninteractive \
-    && if [ ! -x /usr/bin/python3 ]; then apt-get update && apt-get install --yes --no-install-recommends python3; fi \
+    && if [ ! -x /usr/bin/python3 ] || [ ! -s /etc/ssl/certs/ca-certificates.crt ]; then \
+        apt-get update && apt-get install --yes --no-install-recommends ca-certificates python3; fi \
     && if [ -d /usr/share/python-wheels ]; then apt-get purge --yes python3-pip-whl python3-setuptools-whl; fi \
     && rm -rf /var/lib/apt/lists/* \
     && groupadd --gid 10001 kvnode \

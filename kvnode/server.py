@@ -93,7 +93,7 @@ def build_metrics(node: Node, process_collectors: Sequence[collectors.Collector]
             storage.flusher,
         ),
         partial(collectors.collect_scrubber, node.peers.scrubber),
-        partial(collectors.collect_backups, serving.backup_participant),
+        partial(collectors.collect_backups, serving.backup_participant, lambda: node.map.last_backup_s),
     ]
     return Metrics([*node_collectors, *process_collectors])
 
@@ -225,7 +225,9 @@ def add_services(
     safe.add_registered_method_handlers(KV_SERVICE, {"Watch": watch_handler})
     cluster_pb2_grpc.add_ClusterServicer_to_server(build_cluster_service(node, authenticator, metrics), safe)
     access_pb2_grpc.add_AccessServicer_to_server(access, safe)
-    backup_pb2_grpc.add_BackupServicer_to_server(BackupService(node.serving.backups), safe)
+    backup_pb2_grpc.add_BackupServicer_to_server(
+        BackupService(node.serving.backups, _map_change_client(node)), safe
+    )
     peer.add_to(DecodingServer(server, protobuf.UNLIMITED))
     for service, handlers in peer.inline_handlers().items():
         server.add_inline_handlers(service, handlers)

@@ -57,7 +57,7 @@ def environment() -> Path:
         wheels.run(os.path.realpath(PYTHON), "-m", "venv", "--without-pip", target)
         # Naming the wheel's directory instead of its path keeps that path out of the metadata.
         options = ("--no-compile", f"--constraint={wheels.CONSTRAINTS}")
-        wheels.run(*wheels.pip(target), "install", *options, *wheels.requirements("kvnode"))
+        wheels.run(*wheels.pip(target), "install", *options, *wheels.requirements("kvnode[backup]"))
         only_ours = ("--no-index", "--no-deps", f"--find-links={wheel.parent}")
         wheels.run(*wheels.pip(target), "install", *options, *only_ours, "kvnode")
         for script in (target / "bin").iterdir():

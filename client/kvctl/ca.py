@@ -26,6 +26,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from kvcommon.atomic_write import atomic_write, sync
 from kvcommon.cert_chain import expiries, trust_path
 from kvcommon.certificates import URI, Certificate, read_certificates
 from kvcommon.credential_expiry import DAY_S, Expiry
@@ -39,9 +40,7 @@ from kvcommon.credentials import (
     node_dns_name,
 )
 from kvcommon.interrupts import uninterrupted
-from kvctl.atomic_write import atomic_write
 from kvctl.cli.errors import usage
-from kvctl.cli.files import sync
 from kvwire.core.pem import private_key_pem
 
 CA_DIR = "authority"

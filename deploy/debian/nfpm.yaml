@@ -18,6 +18,8 @@ depends:
   - libstdc++6
   - procps # The unit reloads a node with /bin/kill.
   - systemd (>= 252)
+recommends:
+  - ca-certificates # Backups to an object store need it.
 umask: 0o022
 contents:
   - { src: "${ENVIRONMENT}", dst: /opt/kvnode, type: tree, expand: true }

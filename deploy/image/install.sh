@@ -46,7 +46,7 @@ else
 	KVNODE_COMPILED=$COMPILE $pip wheel --no-deps --wheel-dir /tmp/wheel .
 	wheel=$(echo /tmp/wheel/kvnode-*.whl)
 fi
-$pip --python "$target/bin/python" install --no-compile "$wheel"
+$pip --python "$target/bin/python" install --no-compile "${wheel}[backup]"
 
 # A node cannot write bytecode to a read-only root. Unchecked files stay valid if a builder resets timestamps.
 "$target/bin/python" -m compileall -q -j 0 --invalidation-mode unchecked-hash "$target/lib"

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvapi.v1 import backup_pb2, backup_pb2_grpc
+from kvapi.v1 import backup_pb2, backup_pb2_grpc, members_pb2
+from kvnode.api.members_admin import MapChangeClient
 from kvnode.backup.coordinator import BackupCoordinator
 from kvnode.grpc_status import await_or_abort
 
@@ -12,8 +13,9 @@ from kvnode.grpc_status import await_or_abort
 class BackupService(backup_pb2_grpc.BackupServicer):
     """Passes backup requests to the node's `BackupCoordinator`. Any node can serve them."""
 
-    def __init__(self, backups: BackupCoordinator) -> None:
+    def __init__(self, backups: BackupCoordinator, changes: MapChangeClient) -> None:
         self._backups = backups
+        self._changes = changes
 
     async def BeginBackup(
         self, request: backup_pb2.BeginBackupRequest, context: Any
@@ -38,3 +40,12 @@ class BackupService(backup_pb2_grpc.BackupServicer):
     ) -> backup_pb2.EndBackupResponse:
         """Release the snapshot."""
         return await await_or_abort(context, self._backups.end(request))
+
+    async def RecordBackup(
+        self, request: backup_pb2.RecordBackupRequest, context: Any
+    ) -> backup_pb2.RecordBackupResponse:
+        """Store the time of a verified backup in the cluster map."""
+        # Only the known fields are copied, so that a client cannot send arbitrary data to the leader.
+        known = backup_pb2.RecordBackupRequest(generation=request.generation, taken_ms=request.taken_ms)
+        await await_or_abort(context, self._changes.request(members_pb2.ChangeRequest(backup=known)))
+        return backup_pb2.RecordBackupResponse()

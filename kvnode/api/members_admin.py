@@ -26,7 +26,7 @@ CHANGE_TIMEOUT: Seconds = 4.0
 
 @dataclass(frozen=True, kw_only=True)
 class MapChangeClient:
-    """Requests changes of members or access rules, and explains to the operator why one failed."""
+    """Requests changes of the cluster map, and explains to the operator why one failed."""
 
     me: NodeName
     loop: asyncio.AbstractEventLoop
@@ -37,11 +37,11 @@ class MapChangeClient:
         """Send a change to the leader of shard 0 on behalf of the current caller."""
         request.by.user = CALLER.get().name
         request.by.id = CALLER.get().token
-        what, advice = (
-            ("the members", "see kvctl node list")
-            if request.HasField("wish")
-            else ("the access rules", "repeat it to be sure")
-        )
+        what, advice = "the access rules", "repeat it to be sure"
+        if request.HasField("wish"):
+            what, advice = "the members", "see kvctl node list"
+        elif request.HasField("backup"):
+            what, advice = "the time of the last backup", "see kvnode_last_backup_timestamp_seconds"
         try:
             return await self.controller.request_change(request, self.loop.time() + CHANGE_TIMEOUT)
         except InDoubt as error:

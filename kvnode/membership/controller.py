@@ -395,6 +395,8 @@ class ClusterMapController(Subsystem):
                 return changes.departed(current, request.departed)
             if kind == "moved":
                 return changes.reported(current, request.moved)
+            if kind == "backup":
+                return changes.backed_up(current, request.backup, self.wall_ms())
             rbac.check_admin(current.access, request.by)
             live = frozenset(self._live_members())
             view = LivenessView(live, self.join_candidates(), cluster_version.newest())

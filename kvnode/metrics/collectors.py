@@ -310,9 +310,10 @@ def collect_scrubber(scrubber: Scrubber) -> Iterator[Sample]:
     yield Sample(families.REPAIRS, (), scrubber.repaired)
 
 
-def collect_backups(participant: BackupParticipant) -> Iterator[Sample]:
-    """Yield the number of backups that read from this node."""
+def collect_backups(participant: BackupParticipant, last_backup_s: Callable[[], int]) -> Iterator[Sample]:
+    """Yield the number of backups that read from this node, and the time of the cluster's last backup."""
     yield Sample(families.BACKUPS_IN_PROGRESS, (), len(participant))
+    yield Sample(families.LAST_BACKUP, (), last_backup_s())
 
 
 def collect_process(loop_lag: LoopLag, gc_pauses: GcPauses) -> Iterator[Sample]:

@@ -311,6 +311,10 @@ REPAIRS = _counter("kvnode_repairs", "Corrupt replicas that were replaced with a
 BACKUPS_IN_PROGRESS = _gauge(
     "kvnode_backups_in_progress", "Backups and exports for which this node retains shard snapshots."
 )
+LAST_BACKUP = _gauge(
+    "kvnode_last_backup_timestamp_seconds",
+    "Unix time of the cluster's latest backup that kvctl has stored and verified, or 0 if there is none.",
+)
 FLUSH = _histogram("kvnode_flush_duration_seconds", "Time to flush the memtables to the store.")
 
 _section("Process")

@@ -77,7 +77,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         find_peers = running_peers if options.on_every_node else None
         with interruptible():
             return restore(
-                config, options.file, options.allow_underreplicated, options.trust_users, find_peers
+                config,
+                options.file,
+                options.identity,
+                options.allow_underreplicated,
+                options.trust_users,
+                find_peers,
             )
     if options.command == "run":
         _load_server()(config, lambda: Config.load(options.config, flags, os.environ, options.preset))
@@ -177,8 +182,14 @@ def build_parser() -> argparse.ArgumentParser:
     _add_confirmation(force, "what would be lost")
     restore = add_command("restore", help="create a new cluster from a backup (run on one node)")
     restore.add_argument(
-        "file", metavar="FILE", help="a backup from kvctl backup or kvnode salvage, or - for standard input"
+        "file",
+        metavar="PATH",
+        help=(
+            "the file or URL of a backup, or - for standard input; a directory or a URL such as "
+            "s3://bucket/prefix/ means its newest verified backup"
+        ),
     )
+    restore.add_argument("--identity", metavar="FILE", help="decrypt with the private key of age in FILE")
     restore.add_argument(
         "--allow-underreplicated",
         action="store_true",

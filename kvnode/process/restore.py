@@ -10,12 +10,15 @@ import time
 import uuid
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, nullcontext
+from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
+from kvcommon.backup_encryption import read_identities
 from kvcommon.backup_format import BackupFile, InvalidBackup, encode_backup
+from kvcommon.backup_series import find_backup, open_backup
+from kvcommon.backup_storage import StorageError, read_parts
 from kvnode.backup import restore as restoring
 from kvnode.backup.salvage import Salvage, SurvivingDataDir, guess_sides
 from kvnode.config.fields import MIB
@@ -25,6 +28,7 @@ from kvnode.membership import generation
 from kvnode.process.crashes import crash_of
 from kvnode.process.exit_codes import (
     EXPECTED_ERRORS,
+    FAILED,
     OK,
     UNUSABLE_CONFIG,
     UNUSABLE_DATA,
@@ -43,18 +47,26 @@ from kvnode.storage.store import LmdbStore
 from kvnode.storage.wal import Wal
 from kvnode.types import Index, Shard
 
+PROGRESS_LOG_INTERVAL_S = 10.0
+
 FindPeers = Callable[[Config], list[str]]
 """A function that returns the other configured nodes that are running as members of this cluster."""
 
 
 def restore(
-    config: Config, file: str, allow_underreplicated: bool, trust_users: bool, running_peers: FindPeers | None
+    config: Config,
+    file: str,
+    identity: str | None,
+    allow_underreplicated: bool,
+    trust_users: bool,
+    running_peers: FindPeers | None,
 ) -> int:
     """Run `kvnode restore` and return its exit code.
 
     Args:
         config: The configuration of this node.
-        file: The path of the backup, or "-" for standard input.
+        file: The path or URL of a backup, a directory or a prefix, or "-" for standard input.
+        identity: The file with the private key of an encrypted backup.
         allow_underreplicated: Accept writes before the other nodes have their replicas.
         trust_users: Do not suspend the restored users.
         running_peers: Set only for --on-every-node.
@@ -65,10 +77,12 @@ def restore(
         print(f"Nothing to do: {reason}.")
         return OK
     started = time.monotonic()
-    now_ms = time.time_ns() // 1_000_000
+    path = "the input"
     try:
-        with nullcontext(sys.stdin.buffer) if file == "-" else open(file, "rb") as source:
-            backup = BackupFile(source)
+        identities = read_identities(identity)
+        path, parts = (path, read_parts(sys.stdin.buffer)) if file == "-" else find_backup(file)
+        with open_backup(path, parts, identities) as backup:
+            now_ms = time.time_ns() // 1_000_000
             header = backup.header
             restoring.check(config, header)
             generation_id = random.getrandbits(64) or 1
@@ -77,11 +91,16 @@ def restore(
             )
             _restore(config, backup, cluster_map, now_ms)
     except InvalidBackup as bad:
-        return fail(f"{'the input' if file == '-' else file} {bad}. Nothing was restored", UNUSABLE_DATA)
+        return fail(f"{path} {bad}. Nothing was restored", UNUSABLE_DATA)
+    except StorageError as error:
+        code = FAILED if error.reason == "UNAVAILABLE" else UNUSABLE_CONFIG
+        return fail(f"{error.message}. Nothing was restored: {error.hint}", code)
     except ConfigError as error:
         return fail(error.problems[0], UNUSABLE_CONFIG)
     except EXPECTED_ERRORS as error:
         return fail(f"{error}. Nothing was restored", exit_code(error))
+    if path != file and file != "-":
+        print(f"The newest verified backup is {path}.")
     taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(header.taken_ms / 1000))
     print(
         f"Restored {backup.keys:,} keys of {header.cluster_id}, as of {taken}, in "
@@ -230,11 +249,13 @@ def _show_entry(shard: Shard, index: Index) -> None:
 
 
 def _with_progress(chunks: Iterable[BackupChunk]) -> Iterator[BackupChunk]:
-    """Yield the chunks, and show the number of keys so far if standard error is a terminal."""
+    """Yield the chunks, and show the number of keys so far. Without a terminal, print an occasional line."""
     keys = 0
-    is_shown = sys.stderr.isatty()
+    is_terminal = sys.stderr.isatty()
+    shown_at = time.monotonic()
     for chunk in chunks:
         keys += len(chunk.keys)
-        if is_shown:
-            print(f"{keys:,} keys …", end="\r", file=sys.stderr)
+        if is_terminal or time.monotonic() >= shown_at + PROGRESS_LOG_INTERVAL_S:
+            shown_at = time.monotonic()
+            print(f"{keys:,} keys …", end="\r" if is_terminal else "\n", file=sys.stderr)
         yield chunk

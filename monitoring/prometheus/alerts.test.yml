@@ -177,9 +177,7 @@ tests:
         values: "17280x170"
       - series: kvnode_repairs_total{instance="b"}
         values: "0x6 1x164"
-      - series: kvnode_node_info{instance="a"}
-        values: "1x170"
-      - series: kvctl_backup_last_success_timestamp_seconds
+      - series: kvnode_last_backup_timestamp_seconds{instance="a"}
         values: "0x170"
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
@@ -196,6 +194,26 @@ tests:
             value: 1
           - labels: '{alertname="KvnodeBackupTooOld"}'
             value: 1
+
+  - name: no backup at all, then one that a node has not heard of, and then a time in the future
+    interval: 5m
+    input_series:
+      - series: kvnode_last_backup_timestamp_seconds{instance="a"}
+        values: "0x179 54000x11 900000x12"
+      - series: kvnode_last_backup_timestamp_seconds{instance="b"}
+        values: "0x204"
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvnodeBackupTooOld", alertstate="firing"})
+        eval_time: 14h
+        exp_samples:
+          - value: 1
+      - expr: count(ALERTS{alertname="KvnodeBackupTooOld"})
+        eval_time: 15h30m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvnodeBackupTooOld", alertstate="firing"})
+        eval_time: 17h
+        exp_samples:
+          - value: 1
 
   - name: sustained write throttling, but not a burst or another stage
     interval: 1m

@@ -339,12 +339,12 @@ groups:
           runbook: docs/operations.md#a-stored-row-is-corrupt
 
       - alert: KvnodeBackupTooOld
-        expr: count(kvnode_node_info) unless on () (time() - max(kvctl_backup_last_success_timestamp_seconds) < 13 * 3600)
+        expr: abs(time() - max(kvnode_last_backup_timestamp_seconds)) > 13 * 3600
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: "no backup has succeeded in the last 13 hours"
           description: >-
-            Two runs of kvnode-backup.service have failed or did not start, or node_exporter is not exporting
-            its backup.prom file. Check the service's journal.
+            No backup was stored and verified in that time, or the cluster has never had one. Check the
+            journal of kvnode-backup.service, or the log of the CronJob.
           runbook: docs/operations.md#schedule-backups

@@ -264,34 +264,34 @@ async def test_corrupt_value_is_repaired_or_reported_by_salvage_but_never_served
 def test_keep_deletes_the_oldest_backups_only_after_a_new_one_has_succeeded(tmp_path: Path) -> None:
     directory = tmp_path / "backups"
     directory.mkdir()
-    names = ["20010101T000000Z.kvb", "20020101T000000Z.kvb", "29990101T000000Z.kvb", "monday.kvb"]
+    (directory / "20010101T000000Z_killed.0123abcd.part").touch()
     with start_cluster(nodes=1, directory=tmp_path) as cluster:
-        kvctl(cluster, "backup", tmp_path / "first")
-        for name in names:
-            shutil.copy(tmp_path / "first", directory / name)
+        kvctl(cluster, "backup", directory / "monday.kvb")
+        names = [Path(kvctl(cluster, "backup", directory)["file"]).name for _ in range(2)]
+        before = set(os.listdir(directory))
         cluster.stop("n1")
         kvctl(cluster, "backup", directory, "--keep", 1, "--timeout", 1, exit_code=4)
-        assert sorted(path.name for path in directory.iterdir()) == names
+        assert set(os.listdir(directory)) == before
         cluster.up()
-        new = Path(kvctl(cluster, "backup", directory, "--keep", 3)["file"])
-        assert {path.name for path in directory.iterdir()} == {new.name, *names[1:]}
+        result = kvctl(cluster, "backup", directory, "--keep", 2)
+        assert result["deleted"] == [str(directory / names[0])]
         new = Path(kvctl(cluster, "backup", directory, "--keep", 1)["file"])
-        assert {path.name for path in directory.iterdir()} == {new.name, "monday.kvb"}
-        kvctl(cluster, "backup", "verify", new)
+        assert set(os.listdir(directory)) == {new.name, f"{new.name}.verified", "monday.kvb"}
+        assert kvctl(cluster, "backup", "verify", directory)["file"] == str(new)
 
 
 def test_keep_never_deletes_the_backups_of_a_cluster_that_was_lost(tmp_path: Path) -> None:
     """After the loss of all disks, an empty cluster has the same id, and the scheduled backups continue."""
     directory = tmp_path / "backups"
     directory.mkdir()
-    (directory / "20020101T000000Z.kvb").write_text("not a backup")
     with start_cluster(nodes=1, directory=tmp_path) as cluster:
-        kvctl(cluster, "backup", directory / "20010101T000000Z.kvb")
+        lost = kvctl(cluster, "backup", directory)["file"]
         cluster.stop("n1")
         shutil.rmtree(cluster.node("n1").data_path)
         cluster.up()
         result = kvctl(cluster, "backup", directory, "--keep", 1)
-        assert (result["deleted"], len(result["other_backups"]), len(list(directory.iterdir()))) == ([], 2, 3)
+        assert (result["deleted"], result["other_backups"], Path(lost).exists()) == ([], [lost], True)
+        assert lost in restore(directory, create_replacement_cluster(cluster, "new", 1), exit_code=78)
 
         descriptor = os.open(directory, os.O_RDONLY)
         try:

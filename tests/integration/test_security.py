@@ -83,6 +83,7 @@ MAY_CALL = {
         "n2",
     },
     "Backup.BeginBackup Backup.ReadBackup Backup.KeepBackup Backup.EndBackup": {"auditor", "admin", "n2"},
+    "Backup.RecordBackup": {"auditor", "admin", "n2"},
     "Cluster.Status Cluster.Events Cluster.Stats Cluster.Latency Cluster.Availability": {
         "operator",
         "admin",

@@ -34,7 +34,7 @@ GUARDED = {
     "client/kvwire/server/handshakes.py": {"select.POLLRDHUP"},
     # These modules skip a step without POSIX.
     "client/kvcommon/interrupts.py": {"os.set_blocking"},
-    "client/kvctl/atomic_write.py": {"os.fchmod", "os.fchown"},
+    "client/kvcommon/atomic_write.py": {"os.fchmod", "os.fchown"},
 }
 """The uses that are reached only where they exist."""
 

@@ -21,7 +21,7 @@ def kvnode(*arguments: object, exit_code: int = 0) -> subprocess.CompletedProces
     return done
 
 
-def restore(file: Path, cluster: Playground, *more: str, exit_code: int = 0, on: str = "n1") -> str:
+def restore(file: Path | str, cluster: Playground, *more: str, exit_code: int = 0, on: str = "n1") -> str:
     """Restore on one node, and return the command's standard error."""
     node = cluster.node(on)
     return kvnode(

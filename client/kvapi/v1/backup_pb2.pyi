@@ -63,6 +63,18 @@ class EndBackupResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class RecordBackupRequest(_message.Message):
+    __slots__ = ("generation", "taken_ms")
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    TAKEN_MS_FIELD_NUMBER: _ClassVar[int]
+    generation: int
+    taken_ms: int
+    def __init__(self, generation: _Optional[int] = ..., taken_ms: _Optional[int] = ...) -> None: ...
+
+class RecordBackupResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class BackupHeader(_message.Message):
     __slots__ = ("release", "cluster_id", "hlc", "cut", "access", "pending_eventual", "losses", "taken_ms", "nodes", "removed_nodes", "sequence_offset", "generation")
     RELEASE_FIELD_NUMBER: _ClassVar[int]

@@ -36,6 +36,11 @@ class BackupStub(object):
                 request_serializer=kvapi_dot_v1_dot_backup__pb2.EndBackupRequest.SerializeToString,
                 response_deserializer=kvapi_dot_v1_dot_backup__pb2.EndBackupResponse.FromString,
                 )
+        self.RecordBackup = channel.unary_unary(
+                '/kvapi.v1.Backup/RecordBackup',
+                request_serializer=kvapi_dot_v1_dot_backup__pb2.RecordBackupRequest.SerializeToString,
+                response_deserializer=kvapi_dot_v1_dot_backup__pb2.RecordBackupResponse.FromString,
+                )
 
 
 class BackupServicer(object):
@@ -74,6 +79,14 @@ class BackupServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RecordBackup(self, request, context):
+        """Reports that a backup has been stored and read back. Any node accepts this call, also after `EndBackup`.
+        All nodes export the time of the latest such backup as a metric.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_BackupServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -96,6 +109,11 @@ def add_BackupServicer_to_server(servicer, server):
                     servicer.EndBackup,
                     request_deserializer=kvapi_dot_v1_dot_backup__pb2.EndBackupRequest.FromString,
                     response_serializer=kvapi_dot_v1_dot_backup__pb2.EndBackupResponse.SerializeToString,
+            ),
+            'RecordBackup': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecordBackup,
+                    request_deserializer=kvapi_dot_v1_dot_backup__pb2.RecordBackupRequest.FromString,
+                    response_serializer=kvapi_dot_v1_dot_backup__pb2.RecordBackupResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -174,5 +192,22 @@ class Backup(object):
         return grpc.experimental.unary_unary(request, target, '/kvapi.v1.Backup/EndBackup',
             kvapi_dot_v1_dot_backup__pb2.EndBackupRequest.SerializeToString,
             kvapi_dot_v1_dot_backup__pb2.EndBackupResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def RecordBackup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/kvapi.v1.Backup/RecordBackup',
+            kvapi_dot_v1_dot_backup__pb2.RecordBackupRequest.SerializeToString,
+            kvapi_dot_v1_dot_backup__pb2.RecordBackupResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

@@ -48,6 +48,10 @@ class BackupStub:
     """
     EndBackup: _grpc.UnaryUnaryMultiCallable[_backup_pb2.EndBackupRequest, _backup_pb2.EndBackupResponse]
     """Releases the snapshot."""
+    RecordBackup: _grpc.UnaryUnaryMultiCallable[_backup_pb2.RecordBackupRequest, _backup_pb2.RecordBackupResponse]
+    """Reports that a backup has been stored and read back. Any node accepts this call, also after `EndBackup`.
+    All nodes export the time of the latest such backup as a metric.
+    """
 
 @_typing.type_check_only
 class BackupAsyncStub(BackupStub):
@@ -69,6 +73,10 @@ class BackupAsyncStub(BackupStub):
     """
     EndBackup: _aio.UnaryUnaryMultiCallable[_backup_pb2.EndBackupRequest, _backup_pb2.EndBackupResponse]  # type: ignore[assignment]
     """Releases the snapshot."""
+    RecordBackup: _aio.UnaryUnaryMultiCallable[_backup_pb2.RecordBackupRequest, _backup_pb2.RecordBackupResponse]  # type: ignore[assignment]
+    """Reports that a backup has been stored and read back. Any node accepts this call, also after `EndBackup`.
+    All nodes export the time of the latest such backup as a metric.
+    """
 
 class BackupServicer(metaclass=_abc_1.ABCMeta):
     """Takes consistent backups. Any node can coordinate a backup, but all calls for one backup must go to the
@@ -111,5 +119,15 @@ class BackupServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_backup_pb2.EndBackupResponse, _abc.Awaitable[_backup_pb2.EndBackupResponse]]:
         """Releases the snapshot."""
+
+    @_abc_1.abstractmethod
+    def RecordBackup(
+        self,
+        request: _backup_pb2.RecordBackupRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backup_pb2.RecordBackupResponse, _abc.Awaitable[_backup_pb2.RecordBackupResponse]]:
+        """Reports that a backup has been stored and read back. Any node accepts this call, also after `EndBackup`.
+        All nodes export the time of the latest such backup as a metric.
+        """
 
 def add_BackupServicer_to_server(servicer: BackupServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

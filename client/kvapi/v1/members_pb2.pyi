@@ -1,4 +1,5 @@
 from kvapi.v1 import access_pb2 as _access_pb2
+from kvapi.v1 import backup_pb2 as _backup_pb2
 from kvapi.v1 import cluster_pb2 as _cluster_pb2
 from kvapi.v1 import message_pb2 as _message_pb2
 from google.protobuf.internal import containers as _containers
@@ -41,7 +42,7 @@ class MapShard(_message.Message):
     def __init__(self, now: _Optional[_Union[Replicas, _Mapping]] = ..., next: _Optional[_Union[Replicas, _Mapping]] = ...) -> None: ...
 
 class ClusterMap(_message.Message):
-    __slots__ = ("epoch", "history", "copies", "level", "members", "shards", "taken", "access", "restoring", "leader_zone", "restored_members", "has_lost_history")
+    __slots__ = ("epoch", "history", "copies", "level", "members", "shards", "taken", "access", "restoring", "leader_zone", "restored_members", "has_lost_history", "last_backup_s")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     COPIES_FIELD_NUMBER: _ClassVar[int]
@@ -54,6 +55,7 @@ class ClusterMap(_message.Message):
     LEADER_ZONE_FIELD_NUMBER: _ClassVar[int]
     RESTORED_MEMBERS_FIELD_NUMBER: _ClassVar[int]
     HAS_LOST_HISTORY_FIELD_NUMBER: _ClassVar[int]
+    LAST_BACKUP_S_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     history: int
     copies: int
@@ -66,7 +68,8 @@ class ClusterMap(_message.Message):
     leader_zone: str
     restored_members: _containers.RepeatedScalarFieldContainer[str]
     has_lost_history: bool
-    def __init__(self, epoch: _Optional[int] = ..., history: _Optional[int] = ..., copies: _Optional[int] = ..., level: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MapMember, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[MapShard, _Mapping]]] = ..., taken: _Optional[_Iterable[str]] = ..., access: _Optional[_Union[_access_pb2.AccessRules, _Mapping]] = ..., restoring: bool = ..., leader_zone: _Optional[str] = ..., restored_members: _Optional[_Iterable[str]] = ..., has_lost_history: bool = ...) -> None: ...
+    last_backup_s: int
+    def __init__(self, epoch: _Optional[int] = ..., history: _Optional[int] = ..., copies: _Optional[int] = ..., level: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MapMember, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[MapShard, _Mapping]]] = ..., taken: _Optional[_Iterable[str]] = ..., access: _Optional[_Union[_access_pb2.AccessRules, _Mapping]] = ..., restoring: bool = ..., leader_zone: _Optional[str] = ..., restored_members: _Optional[_Iterable[str]] = ..., has_lost_history: bool = ..., last_backup_s: _Optional[int] = ...) -> None: ...
 
 class ClusterCommand(_message.Message):
     __slots__ = ("expected_epoch", "map")
@@ -131,7 +134,7 @@ class Moved(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., replicas: _Optional[_Union[Replicas, _Mapping]] = ..., abandoned: bool = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class ChangeRequest(_message.Message):
-    __slots__ = ("message", "wish", "admission", "moved", "departed", "access", "new_address", "by")
+    __slots__ = ("message", "wish", "admission", "moved", "departed", "access", "new_address", "backup", "by")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     WISH_FIELD_NUMBER: _ClassVar[int]
     ADMISSION_FIELD_NUMBER: _ClassVar[int]
@@ -139,6 +142,7 @@ class ChangeRequest(_message.Message):
     DEPARTED_FIELD_NUMBER: _ClassVar[int]
     ACCESS_FIELD_NUMBER: _ClassVar[int]
     NEW_ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    BACKUP_FIELD_NUMBER: _ClassVar[int]
     BY_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     wish: _cluster_pb2.ChangeMembersRequest
@@ -147,8 +151,9 @@ class ChangeRequest(_message.Message):
     departed: str
     access: _access_pb2.ChangeAccessRequest
     new_address: Admission
+    backup: _backup_pb2.RecordBackupRequest
     by: _access_pb2.AccessToken
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., wish: _Optional[_Union[_cluster_pb2.ChangeMembersRequest, _Mapping]] = ..., admission: _Optional[_Union[Admission, _Mapping]] = ..., moved: _Optional[_Union[Moved, _Mapping]] = ..., departed: _Optional[str] = ..., access: _Optional[_Union[_access_pb2.ChangeAccessRequest, _Mapping]] = ..., new_address: _Optional[_Union[Admission, _Mapping]] = ..., by: _Optional[_Union[_access_pb2.AccessToken, _Mapping]] = ...) -> None: ...
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., wish: _Optional[_Union[_cluster_pb2.ChangeMembersRequest, _Mapping]] = ..., admission: _Optional[_Union[Admission, _Mapping]] = ..., moved: _Optional[_Union[Moved, _Mapping]] = ..., departed: _Optional[str] = ..., access: _Optional[_Union[_access_pb2.ChangeAccessRequest, _Mapping]] = ..., new_address: _Optional[_Union[Admission, _Mapping]] = ..., backup: _Optional[_Union[_backup_pb2.RecordBackupRequest, _Mapping]] = ..., by: _Optional[_Union[_access_pb2.AccessToken, _Mapping]] = ...) -> None: ...
 
 class ChangeResponse(_message.Message):
     __slots__ = ("message", "answer", "access")

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import io
-import os
-import stat
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
-from kvcommon import portable
-from kvctl.atomic_write import atomic_write, descriptor_named
+from kvcommon.atomic_write import atomic_write, descriptor_named
 from kvctl.cli.stdio import OUTPUT_FD, standard_input
 
 
@@ -40,11 +36,3 @@ def open_input(file: str) -> Iterator[BinaryIO]:
         return
     with Path(file).open("rb") as source:
         yield source
-
-
-def sync(target: BinaryIO) -> None:
-    """Flush `target`, and fsync it if it is a regular file."""
-    target.flush()
-    with suppress(io.UnsupportedOperation):
-        if stat.S_ISREG(os.fstat(target.fileno()).st_mode):
-            portable.sync_file(target.fileno())

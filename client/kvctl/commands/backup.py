@@ -1,28 +1,34 @@
-"""The `kvctl backup FILE` and `kvctl backup verify FILE` commands."""
+"""The `kvctl backup TARGET` and `kvctl backup verify SOURCE` commands."""
 
 from __future__ import annotations
 
+import os
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator
-from functools import partial
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from kvcommon.atomic_write import descriptor_named
+from kvcommon.backup_storage import Directory, Storage, StorageError, locate, read_parts, write_parts
 from kvctl.cli.errors import CliError, ExitCode, usage
-from kvctl.cli.files import open_input, open_output, output_name, sync
+from kvctl.cli.files import open_output, output_name
 from kvctl.cli.format import count_text, duration_text, size_text, time_text
 from kvctl.cli.options import CLUSTER, Context, PauseOption, app, command, timeout_option
 from kvctl.cli.output import Notice, Result
 from kvctl.cli.progress import Progress, track_progress
+from kvctl.cli.stdio import standard_input
 
 if TYPE_CHECKING:
     from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
+    from kvcommon.backup_encryption import Encryption
 
-SYNC_INTERVAL_BYTES = 512 * 1024
-"""The bytes to write between syncs. One large sync would stall the WAL of a node on the same disk."""
+EXIT_CODES = {"USAGE": ExitCode.USAGE, "NOT_FOUND": ExitCode.NOT_FOUND, "UNAVAILABLE": ExitCode.UNAVAILABLE}
+"""The exit code for the reason of a `StorageError`. All other reasons are refusals."""
 CLOCK_TOLERANCE_S = 60
 StepTimeout = Annotated[float | None, timeout_option("Timeout for each step (default: 30).")]
 
@@ -33,7 +39,8 @@ def backup(
     arguments: Annotated[
         list[str],
         typer.Argument(
-            metavar="[verify] FILE", help="Backup file; - is standard output, or standard input for verify."
+            metavar="[verify] PATH",
+            help="A file, a directory, or a URL such as s3://bucket/prefix/; - is standard output or input.",
         ),
     ],
     rate: Annotated[
@@ -56,96 +63,174 @@ def backup(
             "--keep",
             min=1,
             metavar="COUNT",
-            help="Treat FILE as a directory: add a verified backup, and keep only this many.",
+            help="Treat PATH as a directory or prefix, and keep only this many backups there.",
         ),
     ] = None,
+    encrypt_to: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--encrypt-to",
+            envvar="KVCTL_ENCRYPT_TO",
+            metavar="KEY",
+            help="Encrypt for this public key of age. Can be repeated.",
+        ),
+    ] = None,
+    identity: Annotated[
+        str | None,
+        typer.Option("--identity", metavar="FILE", help="With verify, decrypt with the private key in FILE."),
+    ] = None,
 ) -> Result:
-    """Save a consistent snapshot of all keys, keyspaces, users and roles, or verify a backup file.
+    """Save a consistent snapshot of all keys, keyspaces, users and roles, or verify a backup.
 
-    The cluster keeps serving during a backup. FILE appears only when it is complete. Use kvnode restore to
+    The cluster keeps serving during a backup. The backup appears only when it is complete, and is then read
+    back. In a directory, or below a URL that ends with a slash, it gets a new name. Use kvnode restore to
     restore it.
 
-    kvctl backup verify FILE reads the whole file and summarizes its contents. It exits with code 7 if the
-    file is corrupt.
+    kvctl backup verify PATH reads a whole backup, or the newest one of a directory or prefix, and summarizes
+    its contents. It exits with code 7 if the backup is corrupt.
     """
-    if arguments[0] == "verify" and len(arguments) == 2 and keep is None:
-        return _verify(context, arguments[1], max_age)
-    if len(arguments) > 1 or arguments[0] == "verify" or max_age is not None:
-        raise usage("expected kvctl backup FILE, or kvctl backup verify FILE [--max-age HOURS]")
-    if keep is not None:
-        return _rotate(context, Path(arguments[0]), keep, rate, pause_ms)
-    return _save(context, output_name(arguments[0]), rate, pause_ms)
+    from kvcommon.backup_encryption import Encryption, read_identities
+    from kvcommon.backup_series import find_backup
+
+    try:
+        if arguments[0] == "verify" and len(arguments) == 2 and keep is None:
+            identities = read_identities(identity)
+            source = arguments[1]
+            path, parts = ("-", read_parts(standard_input())) if source == "-" else find_backup(source)
+            return _verify(context, path, parts, identities, max_age)
+        if len(arguments) > 1 or arguments[0] == "verify" or max_age is not None or identity is not None:
+            raise usage(
+                "expected kvctl backup PATH, or kvctl backup verify PATH [--max-age HOURS] [--identity FILE]"
+            )
+        job = _Job(context, rate, pause_ms, Encryption(encrypt_to) if encrypt_to else None)
+        if keep is None and _is_stream(arguments[0]):
+            return _send(job, output_name(arguments[0]))
+        return _store(job, *locate(arguments[0], is_directory=keep is not None), keep)
+    except StorageError as error:
+        code = EXIT_CODES.get(error.reason, ExitCode.REFUSED)
+        raise CliError(code, error.reason, error.message, error.hint) from None
 
 
-def _rotate(context: Context, path: Path, keep: int, rate: float, pause_ms: int) -> Result:
-    """Add a backup to a directory. Go below `keep` old backups only after the new one has been read back."""
-    from kvctl.formats.backup_directory import BackupDirectory
+@dataclass
+class _Job:
+    """Takes one backup from the cluster."""
 
-    with BackupDirectory(path) as directory:
-        # If `keep` was lowered because the disk is full, the new backup needs the space of the surplus ones.
-        saved = _save(context, str(directory.unverified), rate, pause_ms, partial(directory.prune, keep))
-        _verify(context, str(directory.unverified), None)
-        file = directory.accept(keep)
-    deleted = [str(old) for old in directory.deleted]
-    others = [str(other) for other in directory.others]
-    lines = [f"verified {file}", *(f"deleted {old}" for old in deleted)]
-    if others:
+    context: Context
+    rate: float
+    pause_ms: int
+    encryption: Encryption | None
+
+    @contextmanager
+    def saving(self) -> Iterator[Iterator[bytes]]:
+        """Begin the backup, which sets `header`, and provide the bytes to store."""
+        from kvcommon.backup_format import encode_backup
+        from kvctl.remote.backup_stream import BackupStream
+
+        self._keyspaces: set[str] = set()
+        self._size_bytes = 0
+        with (
+            BackupStream(self.context, b"", self.rate * 1024 * 1024, self.pause_ms) as stream,
+            track_progress("Saving", "key", self.context.as_json, is_logged=True) as self._progress,
+        ):
+            self._paused_ms = stream.begun.held_us / 1000
+            self.header = stream.begun.header
+            self.cluster_time_ms = self.header.taken_ms
+            self.header.taken_ms = int(time.time() * 1000)  # This host usually verifies the age, too.
+            parts = self._sized(encode_backup(self.header, _counted(stream, self._progress, self._keyspaces)))
+            with closing(self.encryption.encrypt(parts) if self.encryption else parts) as stored:
+                yield stored
+
+    def _sized(self, parts: Iterable[bytes]) -> Generator[bytes, None, None]:
+        for part in parts:
+            self._size_bytes += len(part)
+            yield part
+
+    def summary(self, file: str) -> tuple[dict[str, Any], list[str]]:
+        """Describe the saved backup as JSON and as text."""
+        data = _summary_json(file, self.header, self._keyspaces, self._progress.number, self._size_bytes)
+        size = size_text(self._size_bytes)
+        saved = f"saved  {self._progress}; {size}; commits paused for {self._paused_ms:.1f} ms"
+        return data | {"paused_ms": self._paused_ms}, [saved, *_describe(self.header, self._keyspaces)]
+
+
+def _is_stream(file: str) -> bool:
+    """Return True for a pipe, a device or a descriptor, from which a backup cannot be read back."""
+    is_special = os.path.exists(file) and not os.path.isfile(file) and not os.path.isdir(file)
+    return file == "-" or is_special or ("://" not in file and descriptor_named(Path(file)) is not None)
+
+
+def _send(job: _Job, file: str) -> Result:
+    if file == "-" and sys.stdout.isatty():
+        raise usage("cannot write a backup to a terminal", "pass a PATH, or redirect the output")
+    with open_output(file) as target, job.saving() as parts:
+        write_parts(target, parts)
+    data, lines = job.summary(file)
+    return Result(parts=[Notice(line) for line in lines]) if file == "-" else Result(data, lines)
+
+
+def _store(job: _Job, storage: Storage, name: str, keep: int | None) -> Result:
+    """Store a backup, read it back, tell the cluster, and prune. An empty `name` adds to a series."""
+    from kvcommon.backup_series import BackupSeries, mark_verified
+    from kvctl.remote.backup_stream import record_backup
+
+    deleted: list[str] = []
+    others: list[str] = []
+    with storage.reserve(name):
+        series = None if name else BackupSeries(storage)
+        with job.saving() as parts:
+            if series is not None:
+                name = series.new_name(job.header, job.encryption is not None)
+                others = series.others(job.header)
+                # If `keep` was lowered because the disk is full, the surplus backups must go first.
+                if keep is not None and isinstance(storage, Directory):
+                    deleted += series.prune(job.header, keep)
+            storage.write(name, parts)
+        path = storage.path_of(name)
+        try:
+            identities = [job.encryption.identity] if job.encryption else []
+            _verify(job.context, path, storage.read(name), identities, None)
+        except BaseException:
+            if series is not None:
+                with suppress(StorageError, OSError):
+                    storage.delete(name)
+            raise
+        if series is not None:
+            mark_verified(storage, name)
+        failure = record_backup(job.context, job.header.generation, job.cluster_time_ms)
+        if keep is not None:
+            deleted += BackupSeries(storage).prune(job.header, keep, exempt=name)
+    data, lines = job.summary(path)
+    lines += [f"verified {path}", *(f"deleted {old}" for old in deleted)]
+    if others and keep is not None:
         lines.append(
             f"kept {count_text(len(others), 'file')} of another cluster or generation, such as {others[0]}"
         )
-    data = {**saved.data, "file": str(file), "deleted": deleted, "other_backups": others}
-    return Result(data, [*saved.parts, *lines])
+    data |= {"deleted": deleted, "other_backups": others, "recorded": failure is None}
+    if failure is None:
+        return Result(data, lines)
+    warning = f"warning: the backup is good, but the cluster did not record its time: {failure.message}"
+    return Result(data, [*lines, Notice(warning)])
 
 
-def _save(
+def _verify(
     context: Context,
     file: str,
-    rate: float,
-    pause_ms: int,
-    on_begun: Callable[[BackupHeader], None] = lambda header: None,
+    parts: Generator[bytes, None, None],
+    identities: Sequence[Any],
+    max_age: float | None,
 ) -> Result:
-    from kvcommon.backup_format import encode_backup
-    from kvctl.remote.backup_stream import BackupStream
-
-    if file == "-" and sys.stdout.isatty():
-        raise usage("cannot write a backup to a terminal", "pass a FILE, or redirect the output")
-    size = 0
-    keyspaces: set[str] = set()
-    with (
-        open_output(file, 0o600) as target,
-        BackupStream(context, b"", rate * 1024 * 1024, pause_ms) as stream,
-        track_progress("Saving", "key", context.as_json) as progress,
-    ):
-        on_begun(stream.begun.header)
-        stream.begun.header.taken_ms = int(time.time() * 1000)  # This host usually verifies the age, too.
-        for part in encode_backup(stream.begun.header, _counted(stream, progress, keyspaces)):
-            target.write(part)
-            size += len(part)
-            if size % SYNC_INTERVAL_BYTES < len(part):
-                sync(target)
-    header = stream.begun.header
-    paused_ms = stream.begun.held_us / 1000
-    lines = [
-        f"saved  {progress}; {size_text(size)}; commits paused for {paused_ms:.1f} ms",
-        *_describe(header, keyspaces),
-    ]
-    if file == "-":
-        return Result(parts=[Notice(line) for line in lines])
-    return Result(
-        {**_summary_json(file, header, keyspaces, progress.number, size), "paused_ms": paused_ms}, lines
-    )
-
-
-def _verify(context: Context, file: str, max_age: float | None) -> Result:
-    from kvcommon.backup_format import BackupFile, InvalidBackup
+    from kvcommon.backup_format import InvalidBackup
+    from kvcommon.backup_series import open_backup
 
     keyspaces: set[str] = set()
+    name = "the input" if file == "-" else file
     try:
-        with open_input(file) as source, track_progress("Reading", "key", context.as_json) as progress:
-            found = BackupFile(source)
+        with (
+            open_backup(name, parts, identities) as found,
+            track_progress("Reading", "key", context.as_json, is_logged=True) as progress,
+        ):
             expiring = sum(sum(map(bool, chunk.ttls_ms)) for chunk in _counted(found, progress, keyspaces))
     except InvalidBackup as error:
-        name = "the input" if file == "-" else file
         raise CliError(
             ExitCode.INTERNAL, "CORRUPT", f"{name} {error}", "this backup cannot be restored; take a new one"
         ) from None

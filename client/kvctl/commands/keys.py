@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from kvcommon.atomic_write import atomic_write
 from kvcommon.keyspaces import split_key
-from kvctl.atomic_write import atomic_write
 from kvctl.cli.errors import CliError, ExitCode, not_found, usage
 from kvctl.cli.format import count_text, duration_text, hlc_time, size_text
 from kvctl.cli.format_kv import etcd_numbers_json, item_json, items_json, served_json, served_text

@@ -23,6 +23,23 @@ STEP_TIMEOUT_S = 30.0
 PAUSE_S = 0.5
 CONCURRENT_SHARDS = 2
 HEARTBEAT_INTERVAL_S = 1.0
+RECORD_TIMEOUT_S = 10.0
+
+
+def record_backup(context: Context, generation: int, taken_ms: int) -> CliError | None:
+    """Tell the cluster that a backup is stored and verified. Return the failure, which leaves it valid."""
+    request = backup_pb2.RecordBackupRequest(generation=generation, taken_ms=taken_ms)
+    try:
+        with context.admin() as admin, Channels() as channels:
+            address, _ = admin.members()
+            try:
+                stub = backup_pb2_grpc.BackupStub(channels.channel(address))
+                stub.RecordBackup(request, timeout=RECORD_TIMEOUT_S)
+            except grpc.RpcError as error:
+                return channels.failure_of(error, address)
+    except CliError as failure:
+        return failure
+    return None
 
 
 class BackupStream(Channels):

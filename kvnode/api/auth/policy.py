@@ -325,6 +325,7 @@ POLICIES: Mapping[str, MethodPolicy] = {
         ReadBackup=READ_ALL,
         KeepBackup=READ_ALL,
         EndBackup=READ_ALL,
+        RecordBackup=MethodPolicy(rule=_read_all, audited=CHANGE),
     ),
     **_service(
         "kvapi.v1.Fault",

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from kvapi.v1 import cluster_pb2, members_pb2
+from kvapi.v1.backup_pb2 import RecordBackupRequest
 from kvcommon.addresses import InvalidAddress, host_and_port
 from kvcommon.member_names import node_of, with_node_names
 from kvnode import limits
@@ -153,6 +154,22 @@ def abandoned(cluster_map: ClusterMap, shard: int, replicas: members_pb2.Replica
         return cluster_map
     next_map = successor(cluster_map)
     next_map.shards[shard].ClearField("next")
+    return next_map
+
+
+def backed_up(current: ClusterMap, backup: RecordBackupRequest, now_ms: int) -> ClusterMap:
+    """Return the map with the time of a verified backup.
+
+    The time never lies in the future, where it would silence the alert. It has whole seconds, so a client
+    that may only read cannot change the map more than once per second.
+    """
+    if backup.generation != current.history:
+        raise ChangeRefused("the backup is of another cluster or generation: take a new one")
+    taken_s = min(max(backup.taken_ms // 1000, current.last_backup_s), now_ms // 1000)
+    if taken_s == current.last_backup_s:
+        return current
+    next_map = successor(current)
+    next_map.last_backup_s = taken_s
     return next_map
 
 

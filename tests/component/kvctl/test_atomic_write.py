@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvctl.atomic_write import atomic_write
+from kvcommon.atomic_write import atomic_write
 
 ACL = "system.posix_acl_access"
 
@@ -52,7 +52,9 @@ def test_group_that_cannot_be_kept_loses_its_access(target: Path, monkeypatch: p
     target.parent.chmod(0o777)
     monkeypatch.chdir(target.parent)
     # Python 3.15 imports inspect late, which fails after the chroot.
-    program = "import inspect, os, sys, pathlib, kvctl.atomic_write as r\nos.chroot('.'); os.seteuid(1234)\n"
+    program = (
+        "import inspect, os, sys, pathlib, kvcommon.atomic_write as r\nos.chroot('.'); os.seteuid(1234)\n"
+    )
     program += "with r.atomic_write(pathlib.Path(sys.argv[1])): pass"
     subprocess.run([sys.executable, "-c", program, target.name], check=True)
     assert (target.stat().st_uid, stat.S_IMODE(target.stat().st_mode)) == (1234, 0o600)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import io
 import os
 import stat
 from collections.abc import Iterator
@@ -57,6 +58,14 @@ def descriptor_named(path: Path) -> int | None:
             return None
         path = path.parent / path.readlink()
     raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
+
+
+def sync(target: BinaryIO) -> None:
+    """Flush `target`, and fsync it if it is a regular file."""
+    target.flush()
+    with suppress(io.UnsupportedOperation):
+        if stat.S_ISREG(os.fstat(target.fileno()).st_mode):
+            portable.sync_file(target.fileno())
 
 
 def _replace(path: Path, mode: int) -> Iterator[BinaryIO]:

@@ -1,0 +1,273 @@
+"""Stores the bytes of backups in a local directory or in an object store, behind one interface.
+
+The settings and credentials of an object store come only from the environment. No error repeats them.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from datetime import timedelta
+from importlib import import_module
+from pathlib import Path
+from typing import BinaryIO, Literal
+
+from kvcommon import portable
+from kvcommon.atomic_write import atomic_write, sync
+
+SYNC_INTERVAL_BYTES = 512 * 1024
+"""The bytes to write between syncs. One large sync would stall the WAL of a node on the same disk."""
+FILE_READ_SIZE_BYTES = 256 * 1024
+PART_SIZE_BYTES = 16 * 1024 * 1024
+"""The size of a request to an object store. S3 allows 10,000 parts, which limits a backup to 156 GiB."""
+PARTS_IN_FLIGHT_MAX = 2
+RETRY_TIMEOUT = timedelta(minutes=1)
+
+Reason = Literal["USAGE", "NOT_FOUND", "PERMISSION_DENIED", "WRONG_KEY", "IN_USE", "UNAVAILABLE"]
+
+_URL = re.compile(r"(?P<bucket>(?:s3|gs|az)://[\w.-]+)(?:/(?P<path>[^?#@%\\]*))?")
+_UNFINISHED = re.compile(r"\d{8}T\d{6}Z_.*\.[0-9a-f]{8}\.part")
+"""Matches the temporary file of a killed backup, on a file system that has no unnamed files."""
+_CREDENTIALS_HINT = "check the store's credentials in the environment, such as AWS_ACCESS_KEY_ID"
+_ENDPOINT_HINT = "check the store's address in the environment, such as AWS_ENDPOINT_URL and AWS_REGION"
+_CAUSES: tuple[tuple[str, Reason, str, str], ...] = (
+    (
+        r"/latest/api/token|/computeMetadata/|/oauth2/token|Missing \w*AccessKey|AssumeRole",
+        "PERMISSION_DENIED",
+        "no credentials could be obtained",
+        _CREDENTIALS_HINT,
+    ),
+    ("status code: 40[13]", "PERMISSION_DENIED", "access was denied", _CREDENTIALS_HINT),
+    ("status code: 404", "NOT_FOUND", "it does not exist", "check the URL; a prefix must end with a slash"),
+    ("status code: 412", "IN_USE", "another program has written it", "use a new name for each backup"),
+    ("BadScheme", "USAGE", "the endpoint does not use TLS", "use https://, or set AWS_ALLOW_HTTP=true"),
+    ("No CA certificates", "USAGE", "this host has no CA certificates", "install ca-certificates"),
+    (
+        "InvalidCertificate",
+        "UNAVAILABLE",
+        "the store's certificate is not trusted",
+        "check the endpoint's host name, or set SSL_CERT_FILE to the certificate of its CA",
+    ),
+    ("kind: Timeout", "UNAVAILABLE", "a request timed out", "on a slow link, set AWS_TIMEOUT=5m"),
+    ("kind: Connect", "UNAVAILABLE", "the store is unreachable", _ENDPOINT_HINT),
+    ("", "UNAVAILABLE", "the request failed", _ENDPOINT_HINT),
+)
+"""The reason, cause and hint for the first pattern that an error of obstore matches."""
+
+
+class StorageError(Exception):
+    """A backup cannot be stored or read, for another reason than its content."""
+
+    def __init__(self, reason: Reason, message: str, hint: str) -> None:
+        super().__init__(f"{message}; {hint}")
+        self.reason = reason
+        self.message = message
+        self.hint = hint
+
+
+def require(package: str, purpose: str) -> None:
+    """Raise `StorageError` unless a package of the extra `backup` is installed."""
+    try:
+        import_module(package)
+    except ImportError:
+        raise StorageError(
+            "USAGE",
+            f"{purpose} needs the package {package}, which is not installed",
+            f"install kvnode or its client with the extra [backup], or run: pip install {package}",
+        ) from None
+
+
+class Storage(ABC):
+    """A directory or a prefix, whose entries appear completely or not at all."""
+
+    @abstractmethod
+    def path_of(self, name: str) -> str:
+        """Return the path or URL of an entry."""
+
+    @abstractmethod
+    def names(self) -> set[str]:
+        """Return the names of the entries. They have no order, because some stores do not sort them."""
+
+    @abstractmethod
+    def reserve(self, name: str) -> AbstractContextManager[None]:
+        """Prepare to write `name`, or a generated name if it is empty. Refuse a conflicting writer."""
+
+    @abstractmethod
+    def write(self, name: str, parts: Iterable[bytes]) -> None:
+        """Store an entry durably. If `parts` raises an exception, nothing is stored."""
+
+    @abstractmethod
+    def read(self, name: str) -> Generator[bytes, None, None]:
+        """Yield the bytes of one version of an entry."""
+
+    @abstractmethod
+    def delete(self, name: str) -> None:
+        """Delete an entry if it exists."""
+
+
+def locate(text: str, is_directory: bool = False) -> tuple[Storage, str]:
+    """Return the storage and the name that a path or URL refers to. A directory or prefix has no name."""
+    if not re.match(r"[A-Za-z][\w+.-]+://", text):
+        directory, name = (text, "") if is_directory or os.path.isdir(text) else os.path.split(text)
+        return Directory(directory), name
+    url = _URL.fullmatch(text)
+    if url is None or {"", ".", ".."} & set((url["path"] or "").split("/")[:-1]):
+        raise StorageError(  # The URL is not repeated, because it may contain a secret.
+            "USAGE",
+            "the URL is not of the form s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH",
+            "pass credentials and the endpoint in the environment, such as AWS_ACCESS_KEY_ID",
+        )
+    path = url["path"] or ""
+    prefix, _, name = (f"{path.rstrip('/')}/" if is_directory else path).rpartition("/")
+    return Bucket(f"{url['bucket']}/{prefix}".rstrip("/")), name
+
+
+def read_parts(file: BinaryIO) -> Generator[bytes, None, None]:
+    """Yield the remaining bytes of a file."""
+    while part := file.read(FILE_READ_SIZE_BYTES):
+        yield part
+
+
+def write_parts(file: BinaryIO, parts: Iterable[bytes]) -> None:
+    """Write to a file, and sync it in small steps if it is a regular file."""
+    size = 0
+    for part in parts:
+        file.write(part)
+        size += len(part)
+        if size % SYNC_INTERVAL_BYTES < len(part):
+            sync(file)
+
+
+class Directory(Storage):
+    """A local directory. A write replaces an existing file. Most failures raise `OSError`."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+
+    def path_of(self, name: str) -> str:
+        return os.path.join(self._path, name)
+
+    def names(self) -> set[str]:
+        return set(os.listdir(self._path))
+
+    @contextmanager
+    def reserve(self, name: str) -> Iterator[None]:
+        with ExitStack() as stack:
+            if not name:
+                if not os.path.isdir(self._path):
+                    raise StorageError("USAGE", f"{self._path} is not a directory", "create it first")
+                try:
+                    stack.enter_context(portable.directory_lock(Path(self._path)))
+                except BlockingIOError:
+                    message = f"another backup is being written to {self._path}"
+                    raise StorageError("IN_USE", message, "wait until it has finished") from None
+                for leftover in filter(_UNFINISHED.fullmatch, self.names()):
+                    self.delete(leftover)
+            yield
+
+    def write(self, name: str, parts: Iterable[bytes]) -> None:
+        with atomic_write(Path(self.path_of(name)), 0o600) as file:
+            write_parts(file, parts)
+
+    def read(self, name: str) -> Generator[bytes, None, None]:
+        with open(self.path_of(name), "rb") as file:
+            yield from read_parts(file)
+
+    def delete(self, name: str) -> None:
+        Path(self.path_of(name)).unlink(missing_ok=True)
+
+
+class Bucket(Storage):
+    """A prefix in an object store. Failures raise `StorageError`."""
+
+    def __init__(self, url: str) -> None:
+        require("obstore", "an object store")
+        from obstore.store import from_url
+
+        _check_environment()
+        self._url = url
+        with self._errors("open", ""):
+            self._store = from_url(url, retry_config={"retry_timeout": RETRY_TIMEOUT})
+
+    def path_of(self, name: str) -> str:
+        return f"{self._url}/{name}"
+
+    def names(self) -> set[str]:
+        with self._errors("list", ""):
+            return {entry["path"] for entry in self._store.list_with_delimiter()["objects"]}
+
+    @contextmanager
+    def reserve(self, name: str) -> Iterator[None]:
+        """Refuse a name that exists. A multipart upload cannot have a condition, but a small object can."""
+        if not name:
+            yield
+            return
+        from obstore.exceptions import AlreadyExistsError
+
+        taken = StorageError(
+            "IN_USE",
+            f"{self.path_of(name)} exists, or another backup has reserved that name",
+            "use a new name, or end the URL with a slash to have one generated",
+        )
+        claim = f"{name}.reserved"
+        with self._errors("write", name):
+            try:
+                self._store.put(claim, b"", mode="create")
+            except AlreadyExistsError:
+                raise taken from None
+        try:
+            with self._errors("read", name), suppress(FileNotFoundError):
+                self._store.head(name)
+                raise taken
+            yield
+        finally:
+            with suppress(StorageError):
+                self.delete(claim)
+
+    def write(self, name: str, parts: Iterable[bytes]) -> None:
+        with self._errors("write", name):
+            self._store.put(
+                name, iter(parts), chunk_size=PART_SIZE_BYTES, max_concurrency=PARTS_IN_FLIGHT_MAX
+            )
+
+    def read(self, name: str) -> Generator[bytes, None, None]:
+        # obstore's own reader would continue with the new version if the object were replaced.
+        with self._errors("read", name):
+            found = self._store.head(name)
+            for start in range(0, found["size"], PART_SIZE_BYTES):
+                span = (start, min(start + PART_SIZE_BYTES, found["size"]))
+                yield bytes(
+                    self._store.get(name, options={"range": span, "if_match": found["e_tag"]}).bytes()
+                )
+
+    def delete(self, name: str) -> None:
+        with self._errors("delete", name), suppress(FileNotFoundError):
+            self._store.delete(name)
+
+    @contextmanager
+    def _errors(self, action: str, name: str) -> Iterator[None]:
+        """Replace obstore's errors. They quote URLs and responses, which may contain a token."""
+        from obstore.exceptions import BaseError
+
+        try:
+            yield
+        except (BaseError, FileNotFoundError) as error:
+            text = str(error)
+            reason, cause, hint = next(row[1:] for row in _CAUSES if re.search(row[0], text))
+            details = re.findall(r"(?<=status code: )\d{3}|(?<=<Code>)[A-Za-z]+", text.partition("Debug")[0])
+            message = f"cannot {action} {self.path_of(name)}: {cause}"
+            raise StorageError(
+                reason, message + (f" ({' '.join(details)})" if details else ""), hint
+            ) from None
+
+
+def _check_environment() -> None:
+    """Refuse the common mistakes for which obstore 0.12.1 prints only a Rust backtrace."""
+    for name, value in os.environ.items():
+        if re.fullmatch(r"AWS_\w*(KEY|KEY_ID|TOKEN|REGION|ENDPOINT\w*)", name) and re.search(r"\s", value):
+            raise StorageError("USAGE", f"{name} contains a space or a line break", "remove it")
+        if re.fullmatch(r"AWS_ENDPOINT(_URL(_S3)?)?", name) and not re.match("https?://.", value):
+            raise StorageError("USAGE", f"{name} is not a URL", "begin it with https://, or unset it")
