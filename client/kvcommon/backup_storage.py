@@ -28,7 +28,7 @@ RETRY_TIMEOUT = timedelta(minutes=1)
 
 Reason = Literal["USAGE", "NOT_FOUND", "PERMISSION_DENIED", "WRONG_KEY", "IN_USE", "UNAVAILABLE"]
 
-_URL = re.compile(r"(?P<bucket>(?:s3|gs|az)://[\w.-]+)(?:/(?P<path>[^?#@%\\]*))?")
+_URL = re.compile(r"(?P<bucket>(?:s3|gs|az)://[\w.-]+)(?:/(?P<path>[^?#@%\\\x00-\x1f\x7f]*))?", re.ASCII)
 _UNFINISHED = re.compile(r"\d{8}T\d{6}Z_.*\.[0-9a-f]{8}\.part")
 """Matches the temporary file of a killed backup, on a file system that has no unnamed files."""
 _CREDENTIALS_HINT = "check the store's credentials in the environment, such as AWS_ACCESS_KEY_ID"
@@ -114,7 +114,7 @@ def locate(text: str, is_directory: bool = False) -> tuple[Storage, str]:
         directory, name = (text, "") if is_directory or os.path.isdir(text) else os.path.split(text)
         return Directory(directory), name
     url = _URL.fullmatch(text)
-    if url is None or {"", ".", ".."} & set((url["path"] or "").split("/")[:-1]):
+    if url is None or re.search(r"//|/\.\.?(/|$)", f"/{url['path'] or ''}"):
         raise StorageError(  # The URL is not repeated, because it may contain a secret.
             "USAGE",
             "the URL is not of the form s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH",
@@ -267,7 +267,9 @@ class Bucket(Storage):
 def _check_environment() -> None:
     """Refuse the common mistakes for which obstore 0.12.1 prints only a Rust backtrace."""
     for name, value in os.environ.items():
-        if re.fullmatch(r"AWS_\w*(KEY|KEY_ID|TOKEN|REGION|ENDPOINT\w*)", name) and re.search(r"\s", value):
+        if re.fullmatch(r"AWS_\w*(KEY|KEY_ID|SESSION_TOKEN|REGION|ENDPOINT\w*)", name) and re.search(
+            r"\s", value
+        ):
             raise StorageError("USAGE", f"{name} contains a space or a line break", "remove it")
         if re.fullmatch(r"AWS_ENDPOINT(_URL(_S3)?)?", name) and not re.match("https?://.", value):
             raise StorageError("USAGE", f"{name} is not a URL", "begin it with https://, or unset it")

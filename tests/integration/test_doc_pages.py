@@ -20,6 +20,7 @@ from tests.support.cluster import create_cluster, start_cluster
 from tests.support.doc_commands import Block, anchors, blocks, difference, inline_commands
 from tests.support.etcd import etcd_program
 from tests.support.programs import program
+from tests.support.s3 import start_s3
 from tests.support.source_files import ROOT
 
 pytestmark = pytest.mark.any_transport
@@ -88,9 +89,21 @@ def execute(block: Block, place: Path) -> None:
 def test_page_commands_produce_documented_output(page: Path, place: Path) -> None:
     for block in blocks(page.read_text()):
         assert not block.is_repeatable, "these pages must use `--wait` instead of `soon`"
-        if block.place not in OTHER_STORES:
+        if block.place not in (*OTHER_STORES, "s3"):
             assert block.place == "playground"
             execute(block, place)
+
+
+def test_object_store_commands_produce_documented_output(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    program("age-keygen")
+    with start_s3() as s3:
+        for name, value in s3.environment.items():
+            monkeypatch.setenv(name, value)
+        for block in blocks((ROOT / "docs/backup.md").read_text()):
+            if block.place == "s3":
+                execute(block, place)
 
 
 def test_etcd_page_commands_produce_documented_output(

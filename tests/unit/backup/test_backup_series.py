@@ -182,6 +182,29 @@ def test_misplaced_secret_is_not_repeated(tmp_path: Path) -> None:
         assert secret[20:40] not in str(caught.value)
 
 
+@pytest.mark.parametrize(
+    ("url", "is_directory", "expected"),
+    [
+        ("s3://bucket", False, ("s3://bucket/", "")),
+        ("s3://bucket", True, ("s3://bucket/", "")),
+        ("s3://bucket/a/b/", False, ("s3://bucket/a/b/", "")),
+        ("s3://bucket/a/b", False, ("s3://bucket/a/", "b")),
+        ("s3://bucket/a/b", True, ("s3://bucket/a/b/", "")),
+    ],
+)
+def test_url_names_a_prefix_or_an_object(url: str, is_directory: bool, expected: tuple[str, str]) -> None:
+    storage, name = locate(url, is_directory)
+    assert (storage.path_of(""), name) == expected
+
+
+@pytest.mark.parametrize(
+    "url", ["s3://", "s3://bucket//a", "s3://bucket/a/..", "s3://bucket/a\n", "s4://bucket"]
+)
+def test_malformed_url_is_refused(url: str) -> None:
+    with pytest.raises(StorageError, match="not of the form"):
+        locate(url)
+
+
 def test_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     for package in ("obstore", "pyrage"):
         monkeypatch.setitem(sys.modules, package, None)

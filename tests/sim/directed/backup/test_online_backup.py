@@ -8,7 +8,7 @@ import grpc
 import pytest
 
 from kvapi.v1 import backup_peer_pb2
-from kvapi.v1.backup_pb2 import BeginBackupRequest, KeepBackupRequest, ReadBackupRequest
+from kvapi.v1.backup_pb2 import BeginBackupRequest, KeepBackupRequest, ReadBackupRequest, RecordBackupRequest
 from kvclient import AsyncClient, Delete, Increment, Put
 from kvnode.backup.coordinator import IDLE_MAX
 from kvnode.backup.participant import BACKUPS_MAX, EVICTABLE_AFTER, SNAPSHOT_TTL
@@ -261,3 +261,30 @@ async def test_backup_records_the_lease_of_one_key_among_many(
     assert [key for key, lease in zip(chunk.keys, chunk.leases, strict=True) if lease] == [
         leased_key.encode()
     ]
+
+
+@on_simulated_cluster(shards=1)
+async def test_recorded_time_reaches_all_nodes_and_neither_falls_nor_lies_in_the_future(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    stub = backup_stub(cluster, "n2")
+    header = (await stub.BeginBackup(BeginBackupRequest())).header
+
+    async def record(taken_ms: int, generation: int = header.generation) -> set[int]:
+        await stub.RecordBackup(RecordBackupRequest(generation=generation, taken_ms=taken_ms))
+        await asyncio.sleep(2)
+        return recorded()
+
+    def recorded() -> set[int]:
+        return {cluster.node(name).map.last_backup_s for name in ("n1", "n2", "n3")}
+
+    with pytest.raises(grpc.RpcError, match="another cluster or generation"):
+        await record(header.taken_ms, header.generation ^ 1)
+    assert recorded() == {0}
+    assert await record(header.taken_ms) == {header.taken_ms // 1000}
+    epoch = cluster.node("n1").map.epoch
+    assert await record(header.taken_ms - 5000) == {header.taken_ms // 1000}
+    assert cluster.node("n1").map.epoch == epoch
+    await transfer_leadership(cluster, 0, "n3")
+    (latest,) = await record(2**64 - 1)
+    assert 0 < latest - header.taken_ms // 1000 < 60
