@@ -53,6 +53,12 @@ _CAUSES: tuple[tuple[str, Reason, str, str], ...] = (
     ),
     ("kind: Timeout", "UNAVAILABLE", "a request timed out", "on a slow link, set AWS_TIMEOUT=5m"),
     ("kind: Connect", "UNAVAILABLE", "the store is unreachable", _ENDPOINT_HINT),
+    (
+        "failed to parse|must be specified",
+        "USAGE",
+        "a setting is missing or invalid",
+        "check the environment",
+    ),
     ("", "UNAVAILABLE", "the request failed", _ENDPOINT_HINT),
 )
 """The reason, cause and hint for the first pattern that an error of obstore matches."""

@@ -213,6 +213,7 @@ def test_memory_does_not_grow_with_the_size_of_a_backup(prefix: str) -> None:
         ("AWS_ACCESS_KEY_ID", READER_ACCESS_KEY, 6, "access was denied (403 AccessDenied)"),
         ("AWS_ACCESS_KEY_ID", "wrong-secret\n", 2, "AWS_ACCESS_KEY_ID contains a space or a line break"),
         ("AWS_ENDPOINT_URL", "wrong-secret:80", 2, "AWS_ENDPOINT_URL is not a URL"),
+        ("AWS_ALLOW_HTTP", "wrong-secret", 2, "a setting is missing or invalid"),
         ("AWS_ALLOW_HTTP", "false", 2, "the endpoint does not use TLS"),
         ("AWS_ENDPOINT_URL", "http://user:wrong-secret@127.0.0.1:1", 4, "the store is unreachable"),
     ],
