@@ -22,6 +22,7 @@ def atomic_write(path: Path, mode: int = 0o666) -> Iterator[BinaryIO]:
     """Open a file that replaces `path` when the block succeeds. If the block fails, `path` is unchanged.
 
     A symbolic link is followed. A FIFO, a device or a descriptor such as /dev/fd/3 is written directly.
+    Otherwise the file's descriptor can also be read, so that the block can check what it has written.
 
     Args:
         path: The target. An existing file keeps its mode, and its owner and group where permitted.
@@ -100,7 +101,7 @@ def _create(temporary: Path, mode: int) -> tuple[int, bool]:
     """
     if (descriptor := portable.create_unnamed_file(temporary.parent, mode)) is not None:
         return descriptor, False
-    return os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), True
+    return os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL, mode), True
 
 
 def _copy_permissions(source: Path, descriptor: int) -> None:

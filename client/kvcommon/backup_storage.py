@@ -106,6 +106,12 @@ class Storage(ABC):
         """Store an entry durably. If `parts` raises an exception, nothing is stored."""
 
     @abstractmethod
+    def write_checked(
+        self, name: str, parts: Iterable[bytes]
+    ) -> AbstractContextManager[Generator[bytes, None, None]]:
+        """Store a reserved entry, and provide the stored bytes. If the block fails, undo the write."""
+
+    @abstractmethod
     def read(self, name: str) -> Generator[bytes, None, None]:
         """Yield the bytes of one version of an entry."""
 
@@ -178,6 +184,16 @@ class Directory(Storage):
         with atomic_write(Path(self.path_of(name)), 0o600) as file:
             write_parts(file, parts)
 
+    @contextmanager
+    def write_checked(self, name: str, parts: Iterable[bytes]) -> Iterator[Generator[bytes, None, None]]:
+        # The file gets its name only after the check, because it may replace a good backup.
+        with atomic_write(Path(self.path_of(name)), 0o600) as file:
+            write_parts(file, parts)
+            sync(file)
+            with open(file.fileno(), "rb", closefd=False) as stored:
+                stored.seek(0)
+                yield read_parts(stored)
+
     def read(self, name: str) -> Generator[bytes, None, None]:
         with open(self.path_of(name), "rb") as file:
             yield from read_parts(file)
@@ -238,6 +254,18 @@ class Bucket(Storage):
             self._store.put(
                 name, iter(parts), chunk_size=PART_SIZE_BYTES, max_concurrency=PARTS_IN_FLIGHT_MAX
             )
+
+    @contextmanager
+    def write_checked(self, name: str, parts: Iterable[bytes]) -> Iterator[Generator[bytes, None, None]]:
+        self.write(name, parts)
+        try:
+            yield self.read(name)
+        except BaseException as error:
+            is_replaced = isinstance(error, StorageError) and error.reason == "IN_USE"
+            if not is_replaced:
+                with suppress(StorageError):
+                    self.delete(name)
+            raise
 
     def read(self, name: str) -> Generator[bytes, None, None]:
         # obstore's own reader would continue with the new version if the object were replaced.

@@ -145,7 +145,7 @@ def create_unnamed_file(directory: Path, mode: int) -> int | None:
     """Open a new file that has no name until `name_file`. Return None if that is not supported."""
     if hasattr(os, "O_TMPFILE") and os.path.isdir(_OWN_DESCRIPTORS):
         with suppress(OSError):  # Some file systems, such as NFS, do not support it.
-            return os.open(directory, os.O_WRONLY | os.O_TMPFILE, mode)
+            return os.open(directory, os.O_RDWR | os.O_TMPFILE, mode)
     return None
 
 

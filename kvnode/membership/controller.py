@@ -22,11 +22,12 @@ from typing import Any
 
 import structlog
 
-from kvapi.v1 import access_pb2, cluster_pb2, members_pb2, message_pb2
+from kvapi.v1 import access_pb2, backup_pb2, cluster_pb2, members_pb2, message_pb2
 from kvcommon.member_names import node_of
 from kvnode import cluster_version
 from kvnode.codec.messages import Command, HeartbeatResponse
 from kvnode.errors import ChangeRefused, KvnodeError, NoLeader, NotLeader, Unavailable
+from kvnode.observability.token_bucket import TokenBucket
 from kvnode.peer.header import PeerHeaders, header_of
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.failure_detection import FailureDetector
@@ -65,6 +66,9 @@ RESEND_INTERVAL: Seconds = 0.5
 CHANGE_TIMEOUT: Seconds = 5.0
 CANDIDATE_TTL: Seconds = 5.0
 """The time after its last request at which a join candidate is dropped. Candidates poll twice a second."""
+BACKUP_RECORD_INTERVAL: Seconds = 30.0
+BACKUP_RECORD_BURST = 20
+"""The leader records this many backups at once, and then one per `BACKUP_RECORD_INTERVAL`."""
 ACTIVE = message_pb2.NODE_STATE_ACTIVE
 RECOVERING = message_pb2.NODE_STATE_RECOVERING
 
@@ -106,6 +110,7 @@ class ClusterMapController(Subsystem):
         self._written: asyncio.Future[None] | None = None
         """Done when the latest adopted map is on the disk."""
         self._changing = asyncio.Lock()
+        self._backup_records = TokenBucket()
         self._needs_no_moves: tuple[int, list[NodeName]] | None = None
         """The last map epoch and healthy members for which the rebalancer, a pure function, found no move."""
         self._fetching: defaultdict[NodeName, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -396,7 +401,7 @@ class ClusterMapController(Subsystem):
             if kind == "moved":
                 return changes.reported(current, request.moved)
             if kind == "backup":
-                return changes.backed_up(current, request.backup, self.wall_ms())
+                return self._with_backup(current, request.backup)
             rbac.check_admin(current.access, request.by)
             live = frozenset(self._live_members())
             view = LivenessView(live, self.join_candidates(), cluster_version.newest())
@@ -412,6 +417,21 @@ class ClusterMapController(Subsystem):
             logger.info("membership changed", change=result.decided, epoch=changed.epoch)
         result.epoch = changed.epoch
         return members_pb2.ChangeResponse(answer=result)
+
+    def _with_backup(self, current: ClusterMap, backup: backup_pb2.RecordBackupRequest) -> ClusterMap:
+        """Return the map with a backup's time, at a limited rate.
+
+        The caller may only be a reader. Every node writes each new map to its disk, and a shard's move
+        completes only if the map does not change while it is reported.
+        """
+        next_map = changes.backed_up(current, backup, self.wall_ms())
+        if next_map is not current and not self._backup_records.take(
+            self._loop.time(), 1 / BACKUP_RECORD_INTERVAL, BACKUP_RECORD_BURST
+        ):
+            raise ChangeRefused(
+                f"backups are reported too often: take at most one every {BACKUP_RECORD_INTERVAL:.0f} s"
+            )
+        return next_map
 
     async def _change_access(self, request: members_pb2.ChangeRequest) -> access_pb2.ChangeAccessResponse:
         result = access_pb2.ChangeAccessResponse()

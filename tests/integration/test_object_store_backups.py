@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import random
 import signal
@@ -12,11 +13,13 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
+from typing import BinaryIO
 
 import pyrage
 import pytest
 
 from kvclient.errors import NoSpace, Overloaded
+from kvcommon import backup_storage
 from kvcommon.backup_encryption import as_file
 from kvcommon.backup_storage import PART_SIZE_BYTES, Bucket, StorageError, locate
 from kvctl.playground.cluster import Playground
@@ -142,9 +145,53 @@ def test_backup_that_was_stored_incompletely_neither_counts_nor_prunes(
         write(bucket, name, list(parts)[:-1])
 
     monkeypatch.setattr(Bucket, "write", lose_last)
-    result = run("-e", source.endpoints[0], "backup", prefix, "--keep", "1", *ENCRYPT)
-    assert (result.code, "corrupt or truncated" in result.err) == (7, True)
-    assert (names(prefix), metric(source, LAST_BACKUP)) == before
+    for target in ((prefix, "--keep", "1"), (f"{prefix}monday.kvb",)):
+        result = run("-e", source.endpoints[0], "backup", *target, *ENCRYPT)
+        assert (result.code, "corrupt or truncated" in result.err) == (7, True)
+        assert (names(prefix), metric(source, LAST_BACKUP)) == before
+
+
+def test_damaged_backup_neither_replaces_nor_prunes_local_files(
+    source: Playground, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Even the backup that exceeds `--keep` remains."""
+    (directory := tmp_path / "backups").mkdir()
+    command = ("-e", source.endpoints[0], "backup")
+    for target in (directory, directory, directory / "monday.kvb"):
+        assert run(*command, str(target)).code == 0
+    before = {file: file.stat().st_ino for file in directory.iterdir()}
+    monkeypatch.setattr(backup_storage, "write_parts", lambda file, parts: file.writelines(list(parts)[:-1]))
+    for arguments in ((str(directory), "--keep", "1"), (str(directory / "monday.kvb"),)):
+        assert run(*command, *arguments).code == 7
+        assert {file: file.stat().st_ino for file in directory.iterdir()} == before
+
+
+def test_full_disk_deletes_only_the_backups_that_exceed_keep(
+    source: Playground, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (directory := tmp_path / "backups").mkdir()
+    command = ("-e", source.endpoints[0], "backup", str(directory), "-o", "json")
+    old = [run(*command).json["file"] for _ in range(2)]
+    write_parts = backup_storage.write_parts
+
+    def write_if_there_is_space(file: BinaryIO, parts: Iterable[bytes]) -> None:
+        if len(os.listdir(directory)) >= 4:
+            raise OSError(errno.ENOSPC, "full")
+        write_parts(file, parts)
+
+    monkeypatch.setattr(backup_storage, "write_parts", write_if_there_is_space)
+    assert (run(*command, "--keep", "2").code, len(os.listdir(directory))) == (9, 4)
+    assert run(*command, "--keep", "1").json["deleted"] == old
+
+
+@pytest.mark.parametrize("value", ["", " "])
+def test_empty_list_of_keys_does_not_turn_encryption_off(
+    source: Playground, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, value: str
+) -> None:
+    """The variable is empty if the command that should have printed the key has failed."""
+    monkeypatch.setenv("KVCTL_ENCRYPT_TO", value)
+    result = run("-e", source.endpoints[0], "backup", str(tmp_path / "file"))
+    assert (result.code, (tmp_path / "file").exists()) == (2, False)
 
 
 def test_name_is_never_reused_although_obstore_0_12_1_has_no_conditional_multipart_upload(
@@ -171,14 +218,26 @@ def test_reads_are_neither_short_nor_of_two_versions_unlike_those_of_obstore_0_1
         next(parts)
 
 
-def test_failure_after_some_parts_leaves_no_object(prefix: str) -> None:
+@pytest.mark.parametrize("error", [ConnectionError, KeyboardInterrupt])
+def test_failure_after_some_parts_leaves_neither_object_nor_upload(
+    s3: S3Server, prefix: str, error: type[BaseException]
+) -> None:
+    before = s3.unfinished_uploads()
+
     def failing() -> Iterator[bytes]:
         yield from [bytes(PART_SIZE_BYTES)] * 3
-        raise ConnectionError
+        assert s3.unfinished_uploads() == before + 1
+        raise error
 
-    with pytest.raises(ConnectionError):
+    with pytest.raises(error):
         locate(prefix)[0].write("object", failing())
-    assert names(prefix) == set()
+    assert (names(prefix), s3.unfinished_uploads()) == (set(), before)
+
+
+def test_prefix_may_have_characters_that_a_url_escapes(prefix: str) -> None:
+    storage, _ = locate(url := f"{prefix}a b/\u00fc+~*=/")
+    storage.write("object", [b"data"])
+    assert (names(url), list(storage.read("object"))) == ({"object"}, [b"data"])
 
 
 def test_listing_of_seaweedfs_4_18_is_complete_beyond_one_page(s3: S3Server, prefix: str) -> None:

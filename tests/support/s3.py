@@ -26,6 +26,7 @@ ACCESS_KEY = "test-access-key"
 SECRET_KEY = "test-secret-key"
 READER_ACCESS_KEY = "reader-access-key"
 """With `SECRET_KEY`, this key may list and read, but not write."""
+_DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 @dataclass(frozen=True)
@@ -35,7 +36,21 @@ class S3Server:
     environment: dict[str, str]
     """The variables that give kvctl and kvnode access to the bucket."""
     store: S3Store
+    filer_port: int
     url: str = f"s3://{BUCKET}"
+
+    def unfinished_uploads(self) -> int:
+        """Return the number of multipart uploads that were neither completed nor aborted."""
+        url = f"http://127.0.0.1:{self.filer_port}/buckets/{BUCKET}/.uploads/"
+        try:
+            with _DIRECT.open(
+                urllib.request.Request(url, headers={"Accept": "application/json"})
+            ) as response:
+                return len(json.load(response)["Entries"] or ())
+        except urllib.error.HTTPError as error:
+            if error.code != 404:
+                raise
+            return 0
 
 
 @contextmanager
@@ -103,7 +118,7 @@ def start_s3(host: str = "127.0.0.1") -> Iterator[S3Server]:
                     "AWS_ACCESS_KEY_ID": ACCESS_KEY,
                     "AWS_SECRET_ACCESS_KEY": SECRET_KEY,
                 }
-                yield S3Server(environment, store)
+                yield S3Server(environment, store, ports["filer"])
             finally:
                 process.kill()
                 for name, port in ports.items():  # No option moves these sockets.
@@ -114,7 +129,7 @@ def _create_bucket(filer_port: int) -> None:
     """Create the bucket as a directory of the filer, because obstore has no call for that."""
     request = urllib.request.Request(f"http://127.0.0.1:{filer_port}/buckets/{BUCKET}/", method="POST")
     try:
-        urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=10).close()
+        _DIRECT.open(request, timeout=10).close()
     except urllib.error.HTTPError as error:
         if error.code != 409:  # An earlier attempt has created it.
             raise

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
 import time
 from collections.abc import Generator, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -14,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from kvcommon.atomic_write import descriptor_named
-from kvcommon.backup_storage import Directory, Storage, StorageError, locate, read_parts, write_parts
+from kvcommon.backup_storage import Storage, StorageError, locate, read_parts, write_parts
 from kvctl.cli.errors import CliError, ExitCode, usage
 from kvctl.cli.files import open_output, output_name
 from kvctl.cli.format import count_text, duration_text, size_text, time_text
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 EXIT_CODES = {"USAGE": ExitCode.USAGE, "NOT_FOUND": ExitCode.NOT_FOUND, "UNAVAILABLE": ExitCode.UNAVAILABLE}
 """The exit code for the reason of a `StorageError`. All other reasons are refusals."""
 CLOCK_TOLERANCE_S = 60
+ENCRYPT_TO_VARIABLE = "KVCTL_ENCRYPT_TO"
 StepTimeout = Annotated[float | None, timeout_option("Timeout for each step (default: 30).")]
 
 
@@ -70,7 +72,7 @@ def backup(
         list[str] | None,
         typer.Option(
             "--encrypt-to",
-            envvar="KVCTL_ENCRYPT_TO",
+            envvar=ENCRYPT_TO_VARIABLE,
             metavar="KEY",
             help="Encrypt for this public key of age. Can be repeated.",
         ),
@@ -82,9 +84,8 @@ def backup(
 ) -> Result:
     """Save a consistent snapshot of all keys, keyspaces, users and roles, or verify a backup.
 
-    The cluster keeps serving during a backup. The backup appears only when it is complete, and is then read
-    back. In a directory, or below a URL that ends with a slash, it gets a new name. Use kvnode restore to
-    restore it.
+    The cluster keeps serving during a backup. The backup is read back before it replaces another one. In a
+    directory, or below a URL that ends with a slash, it gets a new name. Use kvnode restore to restore it.
 
     kvctl backup verify PATH reads a whole backup, or the newest one of a directory or prefix, and summarizes
     its contents. It exits with code 7 if the backup is corrupt.
@@ -101,6 +102,10 @@ def backup(
         if len(arguments) > 1 or arguments[0] == "verify" or max_age is not None or identity is not None:
             raise usage(
                 "expected kvctl backup PATH, or kvctl backup verify PATH [--max-age HOURS] [--identity FILE]"
+            )
+        if not encrypt_to and ENCRYPT_TO_VARIABLE in os.environ:
+            raise usage(
+                f"{ENCRYPT_TO_VARIABLE} is empty", "set it to a public key, or unset it for no encryption"
             )
         job = _Job(context, rate, pause_ms, Encryption(encrypt_to) if encrypt_to else None)
         if keep is None and _is_stream(arguments[0]):
@@ -170,35 +175,25 @@ def _send(job: _Job, file: str) -> Result:
 
 def _store(job: _Job, storage: Storage, name: str, keep: int | None) -> Result:
     """Store a backup, read it back, tell the cluster, and prune. An empty `name` adds to a series."""
-    from kvcommon.backup_series import BackupSeries, mark_verified
+    from kvcommon.backup_series import BackupSeries
     from kvctl.remote.backup_stream import record_backup
 
     deleted: list[str] = []
-    others: list[str] = []
     with storage.reserve(name):
-        series = None if name else BackupSeries(storage)
-        with job.saving() as parts:
-            if series is not None:
-                name = series.new_name(job.header, job.encryption is not None)
-                others = series.others(job.header)
-                # If `keep` was lowered because the disk is full, the surplus backups must go first.
-                if keep is not None and isinstance(storage, Directory):
-                    deleted += series.prune(job.header, keep)
-            storage.write(name, parts)
-        path = storage.path_of(name)
         try:
-            identities = [job.encryption.identity] if job.encryption else []
-            _verify(job.context, path, storage.read(name), identities, None)
-        except BaseException:
-            if series is not None:
-                with suppress(StorageError, OSError):
-                    storage.delete(name)
-            raise
-        if series is not None:
-            mark_verified(storage, name)
+            name, others = _add(job, storage, name)
+        except OSError as error:
+            # If `keep` was lowered because the disk is full, the new backup needs the surplus ones' space.
+            if keep is not None and error.errno in (errno.ENOSPC, errno.EDQUOT):
+                deleted += BackupSeries(storage).prune(job.header, keep)
+            if not deleted:
+                raise
+        if deleted:
+            name, others = _add(job, storage, name)
         failure = record_backup(job.context, job.header.generation, job.cluster_time_ms)
         if keep is not None:
             deleted += BackupSeries(storage).prune(job.header, keep, exempt=name)
+    path = storage.path_of(name)
     data, lines = job.summary(path)
     lines += [f"verified {path}", *(f"deleted {old}" for old in deleted)]
     if others and keep is not None:
@@ -210,6 +205,24 @@ def _store(job: _Job, storage: Storage, name: str, keep: int | None) -> Result:
         return Result(data, lines)
     warning = f"warning: the backup is good, but the cluster did not record its time: {failure.message}"
     return Result(data, [*lines, Notice(warning)])
+
+
+def _add(job: _Job, storage: Storage, name: str) -> tuple[str, list[str]]:
+    """Store and verify a backup. Return its name, and the series' backups of other generations."""
+    from kvcommon.backup_series import BackupSeries, mark_verified
+
+    series = None if name else BackupSeries(storage)
+    with ExitStack() as stack:
+        with job.saving() as parts:
+            if series is not None:
+                name = series.new_name(job.header, job.encryption is not None)
+            stored = stack.enter_context(storage.write_checked(name, parts))
+        identities = [job.encryption.identity] if job.encryption else []
+        _verify(job.context, f"the new backup {storage.path_of(name)}", stored, identities, None)
+    if series is None:
+        return name, []
+    mark_verified(storage, name)
+    return name, series.others(job.header)
 
 
 def _verify(

@@ -160,8 +160,7 @@ def abandoned(cluster_map: ClusterMap, shard: int, replicas: members_pb2.Replica
 def backed_up(current: ClusterMap, backup: RecordBackupRequest, now_ms: int) -> ClusterMap:
     """Return the map with the time of a verified backup.
 
-    The time never lies in the future, where it would silence the alert. It has whole seconds, so a client
-    that may only read cannot change the map more than once per second.
+    The time never lies in the future, where it would silence the alert.
     """
     if backup.generation != current.history:
         raise ChangeRefused("the backup is of another cluster or generation: take a new one")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import grpc
 import pytest
@@ -288,3 +289,21 @@ async def test_recorded_time_reaches_all_nodes_and_neither_falls_nor_lies_in_the
     await transfer_leadership(cluster, 0, "n3")
     (latest,) = await record(2**64 - 1)
     assert 0 < latest - header.taken_ms // 1000 < 60
+
+
+@on_simulated_cluster(shards=1)
+async def test_reader_cannot_flood_the_cluster_map_with_rising_backup_times(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """Each second since 1970 is a later time than the one before it."""
+    stub = backup_stub(cluster, "n2")
+    header = (await stub.BeginBackup(BeginBackupRequest())).header
+    node = cluster.node(cluster.leader(0).name)
+    epoch = node.map.epoch
+    for second in range(1, 100):
+        with suppress(grpc.RpcError):
+            await stub.RecordBackup(RecordBackupRequest(generation=header.generation, taken_ms=second * 1000))
+    assert node.map.epoch - epoch == 20
+    await asyncio.sleep(30)
+    await stub.RecordBackup(RecordBackupRequest(generation=header.generation, taken_ms=header.taken_ms))
+    assert node.map.last_backup_s == header.taken_ms // 1000
