@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import io
 import os
 import stat
 from collections.abc import Iterator
@@ -21,6 +22,7 @@ def atomic_write(path: Path, mode: int = 0o666) -> Iterator[BinaryIO]:
     """Open a file that replaces `path` when the block succeeds. If the block fails, `path` is unchanged.
 
     A symbolic link is followed. A FIFO, a device or a descriptor such as /dev/fd/3 is written directly.
+    Otherwise the file's descriptor can also be read, so that the block can check what it has written.
 
     Args:
         path: The target. An existing file keeps its mode, and its owner and group where permitted.
@@ -59,6 +61,14 @@ def descriptor_named(path: Path) -> int | None:
     raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
 
 
+def sync(target: BinaryIO) -> None:
+    """Flush `target`, and fsync it if it is a regular file."""
+    target.flush()
+    with suppress(io.UnsupportedOperation):
+        if stat.S_ISREG(os.fstat(target.fileno()).st_mode):
+            portable.sync_file(target.fileno())
+
+
 def _replace(path: Path, mode: int) -> Iterator[BinaryIO]:
     target = path.resolve()
     # The name is random because two processes may write the same target, and short enough for any target.
@@ -91,7 +101,7 @@ def _create(temporary: Path, mode: int) -> tuple[int, bool]:
     """
     if (descriptor := portable.create_unnamed_file(temporary.parent, mode)) is not None:
         return descriptor, False
-    return os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), True
+    return os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL, mode), True
 
 
 def _copy_permissions(source: Path, descriptor: int) -> None:
