@@ -15,12 +15,12 @@ from functools import cache
 
 import structlog
 
-from kvapi.v1.message_pb2 import NodeState
+from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NodeState
 from kvnode import wiring
 from kvnode.api.kv_service import KvService
 from kvnode.config.settings import Config
 from kvnode.environment import Environment
-from kvnode.protocol.placement.cluster_map import ClusterMap, member_with
+from kvnode.protocol.placement.cluster_map import ClusterMap, member_with, peers_in
 from kvnode.runtime.disk_stall import DiskStallCheck
 from kvnode.runtime.lifecycle import Lifecycle, OnClusterMap, OnTick, Subsystem
 from kvnode.runtime.shutdown import Shutdown
@@ -158,6 +158,18 @@ class Node:
     def state(self) -> NodeState:
         """The state that the node reports about itself."""
         return self.storage.status.state()
+
+    @property
+    def state_for_readiness(self) -> NodeState:
+        """The state on which the readiness probe is based.
+
+        A lack of disk space counts only while another node is ACTIVE. Otherwise a load balancer would have no
+        node left, although all of them still serve reads.
+        """
+        detector = self.core.detector
+        if any(detector.state(peer) == NODE_STATE_ACTIVE for peer in peers_in(self.map, self.me.node)):
+            return self.state
+        return self.storage.status.state_for_reads()
 
     @property
     def kv(self) -> KvService:

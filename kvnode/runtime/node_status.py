@@ -36,6 +36,13 @@ class NodeStatus:
 
     def state(self) -> NodeState:
         """Return INACTIVE while stopping, ACTIVE if the node can serve all its shards, or RECOVERING."""
+        state = self.state_for_reads()
+        # A node without disk space still serves reads, but clients and leaderships should go elsewhere.
+        is_out_of_space = self._driver.out_of_space or self._space.report.is_stuck
+        return NODE_STATE_RECOVERING if is_out_of_space and state == NODE_STATE_ACTIVE else state
+
+    def state_for_reads(self) -> NodeState:
+        """Return the state that the node would report if it had disk space."""
         if self.is_stopping:
             return NODE_STATE_INACTIVE
         serving = self._serving.values()
@@ -45,9 +52,7 @@ class NodeStatus:
                 return NODE_STATE_RECOVERING
         if not self._has_caught_up:
             self._has_caught_up = all(replica.caught_up for replica in serving)
-        # A node without disk space still serves reads, but clients and leaderships should go elsewhere.
-        is_out_of_space = self._driver.out_of_space or self._space.report.is_stuck
-        return NODE_STATE_ACTIVE if self._has_caught_up and not is_out_of_space else NODE_STATE_RECOVERING
+        return NODE_STATE_ACTIVE if self._has_caught_up else NODE_STATE_RECOVERING
 
     def progress(self) -> Progress:
         """Return the counters from which peers can tell that the event loop and the disk make progress."""

@@ -13,6 +13,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from kvctl.playground.cluster import Node
 from kvctl.playground.files import PlaygroundError
+from kvctl.remote.faults import FaultClient, disk_fault
 from tests.integration.launcher import node_command
 from tests.support import harness
 from tests.support.cluster import create_cluster
@@ -67,6 +68,31 @@ def test_node_is_always_alive_but_ready_only_with_a_majority(tmp_path: Path) -> 
         assert answers(cluster.node("n1")) == ALIVE
         cluster.start("n2")
         wait_for(READY)
+    finally:
+        cluster.down(timeout_s=5)
+
+
+@pytest.mark.any_transport
+def test_node_without_disk_space_is_ready_only_if_no_other_node_has_space(tmp_path: Path) -> None:
+    """A load balancer must prefer the nodes that can write, but must not leave readers without any node."""
+    cluster = create_cluster(tmp_path, 3, 2, {"metrics.listen": "127.0.0.1:0", "faults.enabled": True})
+
+    def wait_for(*expected: tuple[int | bool, ...]) -> None:
+        harness.until(lambda: tuple(map(answers, cluster.nodes)) == expected, what=f"the probes {expected}")
+
+    try:
+        cluster.up()
+        wait_for(READY, READY, READY)
+        with FaultClient() as faults:
+            faults.inject(cluster.node("n1").address, disk_fault(full=True))
+            wait_for(ALIVE, READY, READY)
+            for name in ("n2", "n3"):
+                faults.inject(cluster.node(name).address, disk_fault(full=True))
+            harness.until(lambda: all(status.out_of_space for status in harness.statuses(cluster).values()))
+            wait_for(READY, READY, READY)
+            for name in ("n2", "n3"):
+                faults.heal(cluster.node(name).address)
+            wait_for(ALIVE, READY, READY)
     finally:
         cluster.down(timeout_s=5)
 

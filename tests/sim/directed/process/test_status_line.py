@@ -45,7 +45,8 @@ async def test_status_reports_a_full_disk(nodes: InMemoryCluster) -> None:
 
 def problem_of(node: Node, cluster_map: ClusterMap | None = None) -> str:
     """Return why the node is not ready."""
-    return why_not_ready(node.me.node, node.state, node.replicas, cluster_map or node.map, node.loop.time())
+    state = node.state_for_readiness
+    return why_not_ready(node.me.node, state, node.replicas, cluster_map or node.map, node.loop.time())
 
 
 @on_in_memory_cluster
