@@ -438,7 +438,9 @@ class Process:
 
     def _why_not_ready(self) -> str:
         node = self._node
-        return why_not_ready(node.me.node, node.state_for_readiness, node.replicas, node.map, self._loop.time())
+        return why_not_ready(
+            node.me.node, node.state_for_readiness, node.replicas, node.map, self._loop.time()
+        )
 
     def _warn_if_alone(self) -> None:
         """Warn once if the cluster has other members but `cluster.members` lists only this node."""

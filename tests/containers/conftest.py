@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import shlex
 import shutil
-import ssl
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvnode import __version__
-from tests.containers.engine import Engine, base_archive, skip_reason, start_engine
+from tests.containers.engine import Engine, build_options, skip_reason, start_engine_with_base
 from tests.containers.page import blocks_at
 from tests.packaging import stage
 from tests.support.source_files import ROOT
@@ -26,9 +23,7 @@ def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
         pytest.skip(f"cannot run containers: {reason}")
     if sys.version_info[:2] != (3, 11):
         pytest.skip("the compiled wheel fits the image only if the tests run on Python 3.11")
-    archive = base_archive(tmp_path_factory.mktemp("debootstrap"))
-    with start_engine(tmp_path_factory.mktemp("engine")) as engine:
-        engine.run(f"podman import --change ENV=PATH=/usr/local/bin:/usr/sbin:/usr/bin {archive} base")
+    with start_engine_with_base(tmp_path_factory.mktemp("engine")) as engine:
         yield engine
 
 
@@ -46,16 +41,9 @@ def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="session")
 def build(engine: Engine, tmp_path_factory: pytest.TempPathFactory) -> str:
     """Return the page's build command, with the base image and this machine's package index and CA."""
-    settings = subprocess.check_output([sys.executable, "-m", "pip", "config", "list"], text=True)
-    indexes = [line.partition(".index-url=")[2].strip("'") for line in settings.splitlines()]
-    pip_conf = tmp_path_factory.mktemp("pip") / "pip.conf"
-    index = "".join([f"index-url = {url}\n" for url in indexes if url][-1:])
-    pip_conf.write_text(f"# A secret of the build host.\n[global]\ntimeout = 180\n{index}")
-    options = ["--network=host", "--build-arg=BASE=base", f"--secret=id=pip.conf,src={pip_conf}"]
-    if ca_file := ssl.get_default_verify_paths().cafile:
-        options.append(f"--secret=id=ca.crt,src={ca_file}")
+    options = build_options(tmp_path_factory.mktemp("pip"))
     (block,) = blocks_at("build")
-    return block.commands.replace("podman build", f"podman build {shlex.join(options)}")
+    return block.commands.replace("podman build", f"podman build {options}")
 
 
 @pytest.fixture(scope="session")

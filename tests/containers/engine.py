@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import fcntl
 import os
+import shlex
 import shutil
+import ssl
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -169,3 +171,25 @@ def start_engine(directory: Path) -> Iterator[Engine]:
             yield Engine(unshare.pid, environment)
         finally:
             unshare.kill()
+
+
+@contextmanager
+def start_engine_with_base(directory: Path) -> Iterator[Engine]:
+    """Start an engine that has only the image `base`, with its temporary files in `directory`."""
+    archive = base_archive(directory)
+    with start_engine(directory) as engine:
+        engine.run(f"podman import --change ENV=PATH=/usr/local/bin:/usr/sbin:/usr/bin {archive} base")
+        yield engine
+
+
+def build_options(directory: Path) -> str:
+    """Return the options of `podman build` for the image `base`, and this machine's package index and CA."""
+    settings = subprocess.check_output([sys.executable, "-m", "pip", "config", "list"], text=True)
+    indexes = [line.partition(".index-url=")[2].strip("'") for line in settings.splitlines()]
+    pip_conf = directory / "pip.conf"
+    index = "".join([f"index-url = {url}\n" for url in indexes if url][-1:])
+    pip_conf.write_text(f"# A secret of the build host.\n[global]\ntimeout = 180\n{index}")
+    options = ["--network=host", "--build-arg=BASE=base", f"--secret=id=pip.conf,src={pip_conf}"]
+    if ca_file := ssl.get_default_verify_paths().cafile:
+        options.append(f"--secret=id=ca.crt,src={ca_file}")
+    return shlex.join(options)

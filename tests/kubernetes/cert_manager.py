@@ -12,8 +12,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from tests.kubernetes.control_plane import Object
-from tests.kubernetes.kubelet import Kubelet
+from tests.kubernetes.workstation import Workstation
 
+GROUP = "apis/cert-manager.io/v1"
 PEM = serialization.Encoding.PEM
 EXTENDED_USAGES = {
     "server auth": ExtendedKeyUsageOID.SERVER_AUTH,
@@ -21,21 +22,17 @@ EXTENDED_USAGES = {
 }
 
 
-def issue_certificates(kubelet: Kubelet) -> None:
+def issue_certificates(workstation: Workstation) -> None:
     """Create the missing secret of each certificate whose issuer is ready."""
-    plane = kubelet.plane
-    prefix = f"/apis/cert-manager.io/v1/namespaces/{kubelet.namespace}"
-    issuers = {
-        item["metadata"]["name"]: item["spec"] for item in plane.request("GET", f"{prefix}/issuers")["items"]
-    }
-    secrets = kubelet.objects("secrets")
-    for spec in (item["spec"] for item in plane.request("GET", f"{prefix}/certificates")["items"]):
+    issuers = {name: item["spec"] for name, item in workstation.objects("issuers", GROUP).items()}
+    secrets = workstation.objects("secrets")
+    for spec in (item["spec"] for item in workstation.objects("certificates", GROUP).values()):
         issuer = issuers.get(spec["issuerRef"]["name"], {})
         authority = secrets.get(issuer["ca"]["secretName"]) if "ca" in issuer else None
         if spec["secretName"] not in secrets and (authority or "selfSigned" in issuer):
             data = {name: base64.b64encode(pem).decode() for name, pem in _issue(spec, authority).items()}
             secret = {"metadata": {"name": spec["secretName"]}, "type": "kubernetes.io/tls", "data": data}
-            plane.request("POST", f"/api/v1/namespaces/{kubelet.namespace}/secrets", secret)
+            workstation.plane.request("POST", f"/api/v1/namespaces/{workstation.namespace}/secrets", secret)
 
 
 def _issue(spec: Object, authority: Object | None) -> dict[str, bytes]:

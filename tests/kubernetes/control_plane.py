@@ -9,11 +9,11 @@ import secrets
 import shutil
 import ssl
 import subprocess
-import threading
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import pytest
 from cryptography.hazmat.primitives import serialization
@@ -25,20 +25,30 @@ from tests.support.source_files import ROOT
 from tests.systemd.sandbox.network import OWN_ADDRESS, Network
 
 CHART = ROOT / "deploy/helm/kvnode"
-TIMEOUT_S = 240.0
+TIMEOUT_S = 600.0
 """This timeout only turns a hang into a failure."""
 API_PORT = 6443
-CONTROLLERS = (
-    "statefulset,deployment,replicaset,job,garbagecollector,serviceaccount,disruption,pvc-protection"
-)
 CUSTOM_KINDS = {
     "Certificate": "cert-manager.io",
     "Issuer": "cert-manager.io",
+    "PrometheusRule": "monitoring.coreos.com",
     "ServiceMonitor": "monitoring.coreos.com",
 }
 """The API group of each kind that an operator would define. The definitions here accept any fields."""
 
 Object = dict[str, Any]
+T = TypeVar("T")
+
+
+def until(probe: Callable[[], T], what: str) -> T:
+    """Poll `probe` until it returns a true value, and return that value. It pauses between probes."""
+
+    def probe_or_pause() -> T:
+        if not (answer := probe()):
+            time.sleep(0.5)
+        return answer
+
+    return harness.until(probe_or_pause, TIMEOUT_S, what)
 
 
 def tool(name: str) -> str:
@@ -64,7 +74,6 @@ class ControlPlane:
         self.directory = directory
         self.network = network
         self.token = secrets.token_hex()
-        self._local = threading.local()
 
     @property
     def enter_network(self) -> list[str]:
@@ -75,36 +84,25 @@ class ControlPlane:
         """Send a request and return the decoded response. Raise `ApiError` if it is rejected."""
         kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
         headers = {"Authorization": f"Bearer {self.token}", "Content-Type": kind}
-        # Tests pause for longer than the server keeps an idle connection, whereas the kubelet's thread polls.
-        connection = getattr(self._local, "connection", None) or self._connect()
-        connection.request(method, path, None if body is None else json.dumps(body), headers)
-        response = connection.getresponse()
-        text = response.read().decode()
+        with closing(self._connect()) as connection:
+            connection.request(method, path, None if body is None else json.dumps(body), headers)
+            response = connection.getresponse()
+            text = response.read().decode()
         if response.status >= http.HTTPStatus.BAD_REQUEST:
             raise ApiError(response.status, text)
         return json.loads(text) if text.startswith("{") else text
 
-    @contextmanager
-    def keep_alive(self) -> Iterator[None]:
-        """Send the current thread's requests over one connection."""
-        self._local.connection = self._connect()
-        try:
-            yield
-        finally:
-            self._local.connection.close()
-            del self._local.connection
-
     def _connect(self) -> http.client.HTTPSConnection:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.load_verify_locations(self.directory / "apiserver.crt")
-        connection = http.client.HTTPSConnection("127.0.0.1", API_PORT, timeout=TIMEOUT_S, context=context)
+        connection = http.client.HTTPSConnection(OWN_ADDRESS, API_PORT, timeout=TIMEOUT_S, context=context)
         self.network.call(connection.connect)
         return connection
 
     def write_kubeconfig(self, path: Path, namespace: str) -> Path:
         """Write a configuration for an administrator whose current namespace is `namespace`."""
         authority = str(self.directory / "apiserver.crt")
-        cluster = {"server": f"https://127.0.0.1:{API_PORT}", "certificate-authority": authority}
+        cluster = {"server": f"https://{OWN_ADDRESS}:{API_PORT}", "certificate-authority": authority}
         context = {"cluster": "test", "user": "test", "namespace": namespace}
         config = {
             "apiVersion": "v1",
@@ -134,7 +132,7 @@ class ControlPlane:
                 return False
             return True
 
-        harness.until(succeeds, TIMEOUT_S, f"{path}; see the logs in {self.directory}")
+        until(succeeds, f"{path}; see the logs in {self.directory}")
 
 
 @contextmanager
@@ -169,7 +167,9 @@ def start_control_plane(directory: Path) -> Iterator[ControlPlane]:
         start(
             "kube-apiserver",
             "--etcd-servers=http://127.0.0.1:2379",
-            "--bind-address=127.0.0.1",
+            "--authorization-mode=RBAC",
+            "--kubelet-preferred-address-types=InternalIP",
+            f"--bind-address={OWN_ADDRESS}",
             f"--advertise-address={OWN_ADDRESS}",
             f"--secure-port={API_PORT}",
             "--cert-dir=.",
@@ -185,7 +185,8 @@ def start_control_plane(directory: Path) -> Iterator[ControlPlane]:
         start(
             "kube-controller-manager",
             f"--kubeconfig={plane.write_kubeconfig(directory / 'kubeconfig', 'default')}",
-            f"--controllers={CONTROLLERS}",
+            "--root-ca-file=apiserver.crt",
+            "--flex-volume-plugin-dir=volume-plugins",
             "--leader-elect=false",
             "--secure-port=0",
         )

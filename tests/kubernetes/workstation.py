@@ -3,34 +3,36 @@
 from __future__ import annotations
 
 import os
-import shlex
 import shutil
 import signal
 import subprocess
-from collections.abc import Callable
+import sys
 from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
-from tests.kubernetes.control_plane import CHART, TIMEOUT_S, ControlPlane, tool
-from tests.kubernetes.kubelet import IMAGE_ENVIRONMENT
-from tests.support import harness
+from tests.kubernetes.control_plane import CHART, TIMEOUT_S, ControlPlane, Object, tool
 
-T = TypeVar("T")
-
-KUBECTL = """#!/bin/sh
-# A real kubelet would serve exec and logs.
-case $1 in
-exec) script={pods}/$2/exec; shift 3; exec sh "$script" "$@" ;;
-logs) exec cat {pods}/"$2"/log ;;
-*) exec {kubectl} "$@" ;;
-esac
-"""
+SMALL = {
+    # Without the delay, only the readiness probe holds a rolling update.
+    "minReadySeconds: 10": "minReadySeconds: 0",
+    "shards: 8": "shards: 4",
+    "mode: required": "mode: preferred",
+    'cpu: "1"': "cpu: 250m",
+    "memory: 1Gi": "memory: 256Mi",
+}
+"""The changes of the chart's defaults that make a release fit on one small node."""
 
 
-def until(probe: Callable[[], T], what: str) -> T:
-    """Poll `probe` until it returns a true value, and return that value."""
-    return harness.until(probe, TIMEOUT_S, what)
+@dataclass(frozen=True)
+class Pod:
+    """The state of a pod. Two states are equal unless the pod was replaced, stopped or restarted."""
+
+    uid: str
+    is_stopping: bool
+    restarts: int
+    is_ready: bool = field(compare=False)
+    manifest: Object = field(compare=False, repr=False)
 
 
 class Workstation:
@@ -40,21 +42,17 @@ class Workstation:
         self.plane = plane
         self.namespace = namespace
         self.directory = directory
-        self.pods = directory / "pods"
-        """The directory for the namespace's kubelet."""
         plane.create_namespace(namespace)
         values = shutil.copytree(CHART, directory / "deploy/helm/kvnode") / "values.yaml"
-        # Without the delay, only the readiness probe holds a rolling update. Fewer shards move sooner.
-        text = values.read_text().replace("minReadySeconds: 10", "minReadySeconds: 0")
-        values.write_text(text.replace("shards: 8", "shards: 4"))
-        programs = directory / "bin"
-        programs.mkdir()
-        (programs / "helm").symlink_to(tool("helm"))
-        paths = {"pods": shlex.quote(str(self.pods)), "kubectl": shlex.quote(tool("kubectl"))}
-        (programs / "kubectl").write_text(KUBECTL.format(**paths))
-        (programs / "kubectl").chmod(0o755)
-        self._environment = IMAGE_ENVIRONMENT | {
-            "PATH": f"{programs}:{IMAGE_ENVIRONMENT['PATH']}",
+        text = values.read_text()
+        for default, small in SMALL.items():
+            assert default in text
+            text = text.replace(default, small)
+        values.write_text(text)
+        programs = [Path(program).parent for program in (sys.executable, tool("helm"), tool("kubectl"))]
+        self.environment = {
+            "PATH": ":".join(map(str, [*programs, os.defpath])),
+            "PYTHONPATH": os.environ.get("PYTHONPATH", ""),
             "HOME": str(directory),
             "LC_ALL": "C.UTF-8",
             "KUBECONFIG": str(plane.write_kubeconfig(directory / "kubeconfig", namespace)),
@@ -65,7 +63,7 @@ class Workstation:
         with subprocess.Popen(
             [*self.plane.enter_network, "bash", "-eo", "pipefail", "-c", commands],
             cwd=self.directory,
-            env=self._environment,
+            env=self.environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -90,3 +88,27 @@ class Workstation:
         code, output = self.attempt(commands)
         assert code != 0, f"{commands}\n{output}"
         return output
+
+    def objects(self, plural: str, group: str = "api/v1") -> dict[str, Object]:
+        """Return the namespace's objects of one kind by name."""
+        items = self.plane.request("GET", f"/{group}/namespaces/{self.namespace}/{plural}")["items"]
+        return {item["metadata"]["name"]: item for item in items}
+
+    def nodes(self) -> dict[int, Pod]:
+        """Return the pods of the kvnode nodes by their number."""
+        found = {}
+        for name, pod in self.objects("pods").items():
+            if pod["metadata"].get("labels", {}).get("app.kubernetes.io/component") == "node":
+                conditions = {item["type"]: item["status"] for item in pod["status"].get("conditions", ())}
+                found[int(name.rpartition("-")[2])] = Pod(
+                    uid=pod["metadata"]["uid"],
+                    is_stopping="deletionTimestamp" in pod["metadata"],
+                    restarts=sum(item["restartCount"] for item in pod["status"].get("containerStatuses", ())),
+                    is_ready=conditions.get("Ready") == "True",
+                    manifest=pod,
+                )
+        return found
+
+    def log(self, pod: str) -> str:
+        """Return the output of a pod's containers, followed by an error for each that has not started."""
+        return self.attempt(f"kubectl logs {pod} --all-containers --ignore-errors")[1]

@@ -20,8 +20,29 @@ cluster:
 
 # Further settings of the nodes by section, such as {log: {level: debug}}.
 config: {}
-# Further environment variables of the nodes, for settings that come from secrets.
+
+# The chart creates and updates these, but never deletes one.
+keyspaces: {}
+#   shop:
+#     port: 2379
+#     options: {history-age: 1h} # Options of `kvctl etcd set`.
+#     create: true # Set it to false if a migration from etcd creates the keyspace.
+#     tlsSecret: shop-tls # The port's own tls.crt and tls.key.
+#     clientCaSecret: shop-ca # The ca.crt of its clients.
+#     access: users # users, any-certificate or anyone
+roles: {}
+#   shop: {read: [catalog/], write: [shop/], lock: [shop/], operator: false}
+users: {}
+#   checkout: {roles: [shop]}
+#   shop/app: {roles: [shop/all], passwordSecret: app-password}
+
+# Additions to the nodes' pods.
 extraEnv: []
+extraEnvFrom: []
+extraVolumes: []
+extraVolumeMounts: []
+extraInitContainers: []
+extraContainers: []
 
 tls:
   mode: secrets # secrets, cert-manager or none. It cannot change after the installation.
@@ -41,6 +62,10 @@ resources:
 antiAffinity:
   mode: required # required, preferred or none
   topologyKey: kubernetes.io/hostname
+# Give each node the zone of its Kubernetes node. This creates a ClusterRole that can read those nodes.
+zones:
+  enabled: false
+  label: topology.kubernetes.io/zone
 nodeSelector: {}
 tolerations: []
 topologySpreadConstraints: []
@@ -61,6 +86,8 @@ admin:
   enabled: true
 
 jobs:
+  # Refuse an upgrade if a node could not start with the new settings.
+  checkSettings: true
   # Refuse an upgrade while the cluster is unhealthy, because its rolling update would stop another node.
   requireHealthy: true
   healthTimeoutSeconds: 60
@@ -76,16 +103,28 @@ backup:
   keep: 28
   timeoutSeconds: 18000
   credentialsSecret: "" # The default is the admin's secret.
+  url: "" # Such as s3://BUCKET/PREFIX/.
+  storeSecret: "" # The environment variables for the object store. A restore uses them too.
+  encryptTo: [] # Public age keys.
+  # Without `url`, the backups are written to a volume.
   existingClaim: ""
   size: 50Gi
   storageClass: ""
 
 # `helm install` restores this backup into the new cluster. Upgrades ignore these values.
 restore:
+  url: ""
+  identitySecret: "" # Its key `identity` holds the private age key.
   claim: ""
   file: ""
 
 serviceMonitor:
   enabled: false
   interval: 15s
+  labels: {}
+
+# An alert for a backup that is too old.
+prometheusRule:
+  enabled: false
+  backupAgeHoursMax: 13
   labels: {}

@@ -1,5 +1,10 @@
 {{- if .Values.backup.enabled }}
 {{- $name := printf "%s-backup" (include "kvnode.name" .) }}
+{{- $backup := .Values.backup }}
+{{- $command := list "kvctl" "backup" ($backup.url | default "/var/lib/kvnode-backup") "--keep" (toString (int $backup.keep)) }}
+{{- range $backup.encryptTo }}
+{{- $command = concat $command (list "--encrypt-to" .) }}
+{{- end }}
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -15,10 +20,12 @@ spec:
       template:
         {{- include "kvnode.kvctlPod" (dict
           "root" .
-          "args" (list "backup" "/var/lib/kvnode-backup" "--keep" (toString (int .Values.backup.keep)))
-          "secret" .Values.backup.credentialsSecret
-          "claim" (.Values.backup.existingClaim | default $name)) | nindent 8 }}
-{{- if not .Values.backup.existingClaim }}
+          "command" $command
+          "isGraceful" true
+          "secret" $backup.credentialsSecret
+          "envSecret" $backup.storeSecret
+          "claim" (ternary ($backup.existingClaim | default $name) "" (empty $backup.url))) | nindent 8 }}
+{{- if not (or $backup.url $backup.existingClaim) }}
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -31,7 +38,7 @@ spec: {{- include "kvnode.claim" .Values.backup | nindent 2 }}
 ---
 # Only mounts the claim. Many storage classes bind a claim when a pod first uses it, so `--wait` would
 # otherwise wait until the first scheduled backup.
-{{- $pod := include "kvnode.kvctlPod" (dict "root" . "args" (list "--version") "claim" $name) }}
+{{- $pod := include "kvnode.kvctlPod" (dict "root" . "command" (list "kvctl" "--version") "claim" $name) }}
 apiVersion: batch/v1
 kind: Job
 metadata:

@@ -59,7 +59,8 @@ spec:
   commonName: {{ $pod }}
   secretName: {{ $pod }}-tls
   uris: ["kvnode:node:{{ $pod }}"]
-  dnsNames: [{{ $pod }}.node.kvnode, node.kvnode]
+  # The last name is for etcd's clients, which check the name that they call.
+  dnsNames: [{{ $pod }}.node.kvnode, node.kvnode, {{ include "kvnode.serviceHost" $ }}]
   usages: [digital signature, server auth, client auth]
   duration: {{ $.Values.tls.certManager.duration }}
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}

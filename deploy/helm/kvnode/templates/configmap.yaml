@@ -30,3 +30,22 @@ data:
       "$POD_NAME has no certificate yet. If this persists, run: kubectl describe certificate $POD_NAME"
       {{- end }}
     {{- end }}
+  {{- if .Values.zones.enabled }}
+  # An init container runs this script, which copies a label of the Kubernetes node to the setting node.zone.
+  zone.py: |
+    import json
+    import ssl
+    import sys
+    from pathlib import Path
+    from urllib.request import Request, urlopen
+
+    node, label = sys.argv[1:]
+    access = Path("/etc/kvnode/kubernetes-api")
+    headers = {"Authorization": f"Bearer {(access / 'token').read_text()}"}
+    request = Request(f"https://kubernetes.default.svc/api/v1/nodes/{node}", headers=headers)
+    with urlopen(request, timeout=30, context=ssl.create_default_context(cafile=access / "ca.crt")) as response:
+        zone = json.load(response)["metadata"].get("labels", {}).get(label)
+    if not zone:
+        sys.exit(f"The Kubernetes node {node} has no label {label}. Add that label, or correct zones.label.")
+    Path("/etc/kvnode/zone/node.zone").write_text(zone)
+  {{- end }}

@@ -1,5 +1,5 @@
 {{- $name := include "kvnode.name" . }}
-{{- $sync := list "node" "sync" "--wait" (toString (int .Values.jobs.membersTimeoutSeconds)) }}
+{{- $sync := list "kvctl" "node" "sync" "--wait" (toString (int .Values.jobs.membersTimeoutSeconds)) }}
 {{- range $index := until (int .Values.replicas) }}
 {{- $pod := printf "%s-%d" $name $index }}
 {{- $sync = append $sync (printf "%s=%s%s" $pod $pod (include "kvnode.addressSuffix" $)) }}
@@ -17,14 +17,14 @@ metadata:
   annotations:
     # Other upgrades must work while the cluster is down. A rollback may start from any size.
     helm.sh/hook: {{ ternary "pre-upgrade,pre-rollback" "pre-rollback" $mayShrink }}
-    helm.sh/hook-weight: "2"
+    helm.sh/hook-weight: "3"
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: 0
   # This also limits a pod that cannot start. The margin lets kvctl report its own timeout first.
   activeDeadlineSeconds: {{ add (int .Values.jobs.membersTimeoutSeconds) 60 }}
   template:
-    {{- include "kvnode.kvctlPod" (dict "root" . "args" $sync) | nindent 4 }}
+    {{- include "kvnode.kvctlPod" (dict "root" . "command" $sync) | nindent 4 }}
 {{- if and (not $mayShrink) (lookup "batch/v1" "Job" .Release.Namespace (printf "%s-sync-members" $name)) }}
 ---
 # The job above outlives a Helm command that times out, and would remove the members that this revision adds.
@@ -41,9 +41,27 @@ metadata:
 spec:
   completions: 0
   template:
-    {{- include "kvnode.kvctlPod" (dict "root" . "args" (list "--version")) | nindent 4 }}
+    {{- include "kvnode.kvctlPod" (dict "root" . "command" (list "kvctl" "--version")) | nindent 4 }}
 {{- end }}
-{{- if and .Release.IsUpgrade .Values.jobs.requireHealthy }}
+{{- /*
+A change that keeps a pod from starting halts the rolling update at the last pod. If only that pod is down, the
+next update needs no health check: it replaces the same pod first, and stops no other until that one is ready.
+*/}}
+{{- $status := dig "status" dict $live }}
+{{- $isHalted := false }}
+{{- if and $before (not $mayShrink) (ne (get $status "currentRevision") (get $status "updateRevision")) }}
+{{- $ready := 0 }}
+{{- range $index := until (int $before) }}
+{{- $pod := lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $name $index) }}
+{{- $isReady := false }}
+{{- range dig "status" "conditions" list $pod }}
+{{- $isReady = or $isReady (and (eq .type "Ready") (eq .status "True") (not $pod.metadata.deletionTimestamp)) }}
+{{- end }}
+{{- $isHalted = and (not $isReady) (eq (int $ready) $index) }}
+{{- $ready = add $ready (ternary 1 0 $isReady) }}
+{{- end }}
+{{- end }}
+{{- if and .Release.IsUpgrade .Values.jobs.requireHealthy (not $isHalted) }}
 ---
 # With Parallel pod management, a rolling update waits only for the pods that it has already replaced. It
 # would stop the last pod even if the first one is down.
@@ -54,16 +72,17 @@ metadata:
   labels: {{- include "kvnode.labels" . | nindent 4 }}
   annotations:
     helm.sh/hook: pre-upgrade
-    helm.sh/hook-weight: "1"
+    helm.sh/hook-weight: "2"
+    helm.sh/hook-output-log-policy: hook-failed
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: 0
   template:
-    {{- $args := list "health" "--wait" (toString (int .Values.jobs.healthTimeoutSeconds)) }}
-    {{- include "kvnode.kvctlPod" (dict "root" . "args" $args) | nindent 4 }}
+    {{- $command := list "kvctl" "health" "--wait" (toString (int .Values.jobs.healthTimeoutSeconds)) }}
+    {{- include "kvnode.kvctlPod" (dict "root" . "command" $command) | nindent 4 }}
 {{- end }}
 {{- if gt (int .Values.replicas) 3 }}
-{{- $pod := include "kvnode.kvctlPod" (dict "root" . "args" (concat $sync (list "--only" "add"))) }}
+{{- $pod := include "kvnode.kvctlPod" (dict "root" . "command" (concat $sync (list "--only" "add"))) }}
 ---
 # Invites the pods after the first three. It is not a hook, because `--wait` runs those only after the pods
 # are ready. A job is immutable and runs once, so each revision has its own.

@@ -1,5 +1,17 @@
-{{- if and .Release.IsInstall .Values.restore.file }}
+{{- if and .Release.IsInstall (or .Values.restore.url .Values.restore.file) }}
 {{- $name := include "kvnode.name" . }}
+{{- $restore := .Values.restore }}
+{{- $mounts := list }}
+{{- if $restore.file }}
+{{- $mounts = append $mounts (dict "name" "backups" "mountPath" "/var/lib/kvnode-backup" "readOnly" true) }}
+{{- end }}
+{{- if $restore.identitySecret }}
+{{- $mounts = append $mounts (dict "name" "identity" "mountPath" "/etc/kvnode/identity" "readOnly" true) }}
+{{- end }}
+{{- $inputs := dict "root" . "pod" (printf "%s-0" $name) "configMap" (printf "%s-restore" $name) "mounts" $mounts }}
+{{- with .Values.backup.storeSecret }}
+{{- $_ := set $inputs "envFrom" (list (dict "secretRef" (dict "name" .))) }}
+{{- end }}
 # The StatefulSet adopts this claim by its name. checks.yaml has verified that it does not exist yet.
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -33,6 +45,7 @@ metadata:
   annotations:
     helm.sh/hook: pre-install
     helm.sh/hook-weight: "2"
+    helm.sh/hook-output-log-policy: hook-failed
     # The job is kept, because its log says what to do next.
     helm.sh/hook-delete-policy: before-hook-creation
 spec:
@@ -42,30 +55,30 @@ spec:
       {{- include "kvnode.pod" . | nindent 6 }}
       restartPolicy: Never
       containers:
-        - name: restore
+        - name: kvnode
           {{- include "kvnode.container" . | nindent 10 }}
           command: [kvnode, restore, --config, /etc/kvnode/config/kvnode.toml]
           args:
-            - {{ printf "/var/lib/kvnode-backup/%s" .Values.restore.file | quote }}
-            - --node.name={{ $name }}-0
-            - --node.advertise={{ $name }}-0{{ include "kvnode.addressSuffix" . }}
-            {{- if ne .Values.tls.mode "none" }}
-            # A restore only needs to know that TLS is on, and does not read the certificates.
-            - --security.credentials=/etc/kvnode/tls/{{ $name }}-0
+            - {{ $restore.url | default (printf "/var/lib/kvnode-backup/%s" $restore.file) | quote }}
+            {{- if $restore.identitySecret }}
+            - --identity=/etc/kvnode/identity/identity
             {{- end }}
+          {{- include "kvnode.nodeInputs" $inputs | nindent 10 }}
           resources: {{- toYaml .Values.resources | nindent 12 }}
-          volumeMounts:
-            - {name: data, mountPath: /var/lib/kvnode}
-            - {name: backups, mountPath: /var/lib/kvnode-backup, readOnly: true}
-            - {name: config, mountPath: /etc/kvnode/config, readOnly: true}
       volumes:
         - name: data
           persistentVolumeClaim:
             claimName: data-{{ $name }}-0
+        {{- if $restore.file }}
         - name: backups
           persistentVolumeClaim:
-            claimName: {{ required "restore.file needs restore.claim, the volume claim that has the file" .Values.restore.claim }}
-        - name: config
-          configMap:
-            name: {{ $name }}-restore
+            claimName: {{ required "restore.file needs restore.claim, the volume claim that has the file" $restore.claim }}
+        {{- end }}
+        {{- with $restore.identitySecret }}
+        - name: identity
+          secret:
+            secretName: {{ quote . }}
+            defaultMode: 288 # 0440
+        {{- end }}
+        {{- include "kvnode.nodeVolumes" $inputs | nindent 8 }}
 {{- end }}

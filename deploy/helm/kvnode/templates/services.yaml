@@ -12,7 +12,7 @@ spec:
   publishNotReadyAddresses: true
   selector: {{- include "kvnode.selector" . | nindent 4 }}
   ports:
-    - {name: grpc, port: 7401, targetPort: grpc, appProtocol: tcp}
+    {{- include "kvnode.clientPorts" . | nindent 4 }}
     - {name: metrics, port: 9401, targetPort: metrics, appProtocol: http}
 ---
 apiVersion: v1
@@ -25,4 +25,4 @@ metadata:
 spec:
   selector: {{- include "kvnode.selector" . | nindent 4 }}
   ports:
-    - {name: grpc, port: 7401, targetPort: grpc, appProtocol: tcp}
+    {{- include "kvnode.clientPorts" . | nindent 4 }}

@@ -24,6 +24,7 @@ spec:
     metadata:
       labels: {{- toYaml (merge (include "kvnode.selector" . | fromYaml) (.Values.podLabels | default dict)) | nindent 8 }}
       annotations:
+        kubectl.kubernetes.io/default-container: kvnode
         checksum/settings: {{ include "kvnode.settings" . | sha256sum | quote }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
@@ -44,7 +45,18 @@ spec:
             - weight: 100
               podAffinityTerm: {{- toYaml $term | nindent 16 }}
       {{- end }}
-      {{- with .Values.topologySpreadConstraints }}
+      {{- $spread := .Values.topologySpreadConstraints | default list }}
+      {{- if .Values.zones.enabled }}
+      serviceAccountName: {{ $name }}
+      {{- if not $spread }}
+      {{- $spread = list (dict
+        "topologyKey" .Values.zones.label
+        "maxSkew" 1
+        "whenUnsatisfiable" "ScheduleAnyway"
+        "labelSelector" $term.labelSelector) }}
+      {{- end }}
+      {{- end }}
+      {{- with $spread }}
       topologySpreadConstraints: {{- toYaml . | nindent 8 }}
       {{- end }}
       initContainers:
@@ -60,24 +72,27 @@ spec:
             {{- if $hasTls }}
             - {name: tls, mountPath: /etc/kvnode/tls, readOnly: true}
             {{- end }}
+        {{- if .Values.zones.enabled }}
+        - name: zone
+          {{- include "kvnode.container" . | nindent 10 }}
+          command: [/usr/bin/python3, /etc/kvnode/config/zone.py, $(NODE_NAME), {{ quote .Values.zones.label }}]
+          env:
+            - name: NODE_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            - {name: config, mountPath: /etc/kvnode/config, readOnly: true}
+            - {name: kubernetes-api, mountPath: /etc/kvnode/kubernetes-api, readOnly: true}
+            - {name: zone, mountPath: /etc/kvnode/zone}
+        {{- end }}
+        {{- with .Values.extraInitContainers }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       containers:
         - name: kvnode
           {{- include "kvnode.container" . | nindent 10 }}
           command: [kvnode, run, --config, /etc/kvnode/config/kvnode.toml]
-          env:
-            - name: POD_NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - name: KVNODE_NODE__NAME
-              value: $(POD_NAME)
-            - name: KVNODE_NODE__ADVERTISE
-              value: $(POD_NAME){{ include "kvnode.addressSuffix" . }}
-            {{- if $hasTls }}
-            - name: KVNODE_SECURITY__CREDENTIALS
-              value: /etc/kvnode/tls/$(POD_NAME)
-            {{- end }}
-            {{- with .Values.extraEnv }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
+          {{- include "kvnode.nodeInputs" (dict "root" .) | nindent 10 }}
           ports:
             - {name: grpc, containerPort: 7401}
             - {name: metrics, containerPort: 9401}
@@ -98,31 +113,20 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 2
           resources: {{- toYaml .Values.resources | nindent 12 }}
-          volumeMounts:
-            - {name: data, mountPath: /var/lib/kvnode}
-            - {name: config, mountPath: /etc/kvnode/config, readOnly: true}
-            {{- if $hasTls }}
-            - {name: tls, mountPath: /etc/kvnode/tls, readOnly: true}
-            {{- end }}
+        {{- with .Values.extraContainers }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       volumes:
-        - name: config
-          configMap:
-            name: {{ $name }}
-        {{- if $hasTls }}
-        # All pods share one template, so each mounts the secrets of all possible nodes and uses its own.
-        - name: tls
+        {{- include "kvnode.nodeVolumes" (dict "root" . "configMap" $name) | nindent 8 }}
+        {{- if .Values.zones.enabled }}
+        - name: zone
+          emptyDir: {}
+        # Only the init container mounts this token.
+        - name: kubernetes-api
           projected:
-            defaultMode: 288 # 0440
             sources:
-              {{- range $index := until (int .Values.replicasMax) }}
-              - secret:
-                  name: {{ $name }}-{{ $index }}-tls
-                  optional: true
-                  items:
-                    {{- range list "ca.crt" "tls.crt" "tls.key" }}
-                    - {key: {{ . }}, path: {{ $name }}-{{ $index }}/{{ . }}}
-                    {{- end }}
-              {{- end }}
+              - serviceAccountToken: {path: token, expirationSeconds: 600}
+              - configMap: {name: kube-root-ca.crt}
         {{- end }}
   # The claims are retained. With `whenScaled: Delete`, `kubectl scale` would delete data.
   volumeClaimTemplates:
