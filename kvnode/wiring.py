@@ -13,6 +13,7 @@ from functools import partial
 
 from kvapi.v1 import gossip_pb2, members_pb2, message_pb2, replication_pb2
 from kvnode.api.admission import AdmissionController
+from kvnode.api.auth.passwords import PasswordHasher
 from kvnode.api.kv_service import KvService
 from kvnode.api.lease_handlers import LeaseHandlers
 from kvnode.api.relayed import RelayedMethods
@@ -452,6 +453,7 @@ class Serving:
     lessor: Lessor
     backup_participant: BackupParticipant
     backups: BackupCoordinator
+    passwords: PasswordHasher
     instrumentation: RpcInstrumentation
     kv: KvService
 
@@ -590,6 +592,7 @@ def build_serving(
             wall_ms=env.wall_ms,
             secrets=env.secrets,
         ),
+        passwords=PasswordHasher(env.loop, env.password_worker, env.secrets),
         instrumentation=instrumentation,
         kv=KvService(
             services,
