@@ -81,6 +81,8 @@ jobs:
       image: buildpack-deps:bookworm
       options: --privileged --init
     env:
+      # The Kubernetes node of these tests needs cgroup v1, which the runners do not have.
+      PYTEST_ADDOPTS: --deselect tests/kubernetes/test_guide.py --deselect tests/kubernetes/test_failures.py
       CI_BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
     steps:
       - uses: actions/checkout@v5

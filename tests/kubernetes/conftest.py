@@ -18,7 +18,9 @@ NAMESPACES = (f"test-{number}" for number in itertools.count())
 DIAGNOSIS = """
 kubectl get pods,jobs,pvc --output wide
 kubectl events --types Warning | tail -n 20
-for pod in $(kubectl get pods --output name); do kubectl logs $pod --all-containers --prefix --tail 15 || true; done
+for pod in $(kubectl get pods --output name); do
+  kubectl logs $pod --all-containers --prefix --tail 15 || true
+done
 """
 
 
@@ -47,10 +49,18 @@ def with_node(images: Path, plane: ControlPlane, tmp_path_factory: pytest.TempPa
 
 
 @pytest.fixture
-def workstation(plane: ControlPlane, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Workstation]:
-    """Provide a shell for a new namespace. If its pods can run, print their state at the end and stop them."""
-    workstation = Workstation(plane, next(NAMESPACES), tmp_path)
+def namespace() -> str:
+    """Return the name of an unused namespace."""
+    return next(NAMESPACES)
+
+
+@pytest.fixture
+def workstation(
+    plane: ControlPlane, namespace: str, tmp_path: Path, request: pytest.FixtureRequest
+) -> Iterator[Workstation]:
+    """Provide a shell for the namespace. If pods can run, print their state at the end and stop them."""
+    workstation = Workstation(plane, namespace, tmp_path)
     yield workstation
     if "with_node" in request.fixturenames:
         print(workstation.attempt(DIAGNOSIS)[1])
-        workstation.run(f"kubectl delete namespace {workstation.namespace} --wait=false")
+        workstation.run("kubectl delete statefulsets,deployments,jobs --all --wait=false")

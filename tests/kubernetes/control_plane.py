@@ -119,7 +119,10 @@ class ControlPlane:
     def create_namespace(self, name: str) -> None:
         """Create a namespace that rejects pods, and warns about workloads, below the level "restricted"."""
         labels = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")}
-        self.request("POST", "/api/v1/namespaces", {"metadata": {"name": name, "labels": labels}})
+        if name == "default":
+            self.request("PATCH", "/api/v1/namespaces/default", {"metadata": {"labels": labels}})
+        else:
+            self.request("POST", "/api/v1/namespaces", {"metadata": {"name": name, "labels": labels}})
         self.wait_for(f"/api/v1/namespaces/{name}/serviceaccounts/default")
 
     def wait_for(self, path: str) -> None:

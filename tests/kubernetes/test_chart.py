@@ -6,6 +6,7 @@ import json
 import re
 import subprocess
 import tomllib
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,13 +15,15 @@ import yaml
 from kvnode import __version__
 from kvnode.config.settings import Config
 from tests.kubernetes.control_plane import CHART, Object, tool
-from tests.kubernetes.workstation import Workstation
+from tests.kubernetes.workstation import RESTRICTED, Workstation
+from tests.support.programs import program
 from tests.support.source_files import ROOT
 
 VALUES = yaml.safe_load((CHART / "values.yaml").read_text())
 SPREAD = {"maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "ScheduleAnyway"}
 VARIANTS: dict[str, Object] = {
     "default": {},
+    "volume": {"backup": {"enabled": True, "storageClass": "remote"}, "zones": {"enabled": True}},
     "minimal": {
         "tls": {"mode": "none"},
         "antiAffinity": {"mode": "none"},
@@ -29,6 +32,8 @@ VARIANTS: dict[str, Object] = {
         "podSecurityContext": None,
         "podLabels": None,
         "config": None,
+        "keyspaces": None,
+        "extraVolumeMounts": None,
         "backup": {"enabled": True, "existingClaim": "backups"},
         "restore": {"claim": "backups", "file": "monday.kvb"},
     },
@@ -40,8 +45,21 @@ VARIANTS: dict[str, Object] = {
             "storage": {"quota_bytes": 10**10},
             "tracing": {"sample_ratio": 0.5},
             "log": {"level": "debug"},
+            "etcd": {"listen": {"eu.west": "[::]:2381"}},
         },
+        "keyspaces": {
+            "shop": {"port": 2379, "options": {"history-revisions": 10**7}},
+            "k8s": {"port": 2380, "tlsSecret": "own", "clientCaSecret": "own", "access": "any-certificate"},
+        },
+        "roles": {"shop/all": {"write": ["etcd/{shop}"]}, "monitor": {"operator": True}},
+        "users": {"shop/app": {"roles": ["shop/all"], "passwordSecret": "password"}},
+        "zones": {"enabled": True},
         "extraEnv": [{"name": "TZ", "value": "UTC"}],
+        "extraEnvFrom": [{"secretRef": {"name": "tracing"}}],
+        "extraVolumes": [{"name": "spans", "emptyDir": {}}],
+        "extraVolumeMounts": [{"name": "spans", "mountPath": "/spans"}],
+        "extraInitContainers": [RESTRICTED | {"name": "before", "image": "other"}],
+        "extraContainers": [RESTRICTED | {"name": "beside", "image": "other"}],
         "tls": {
             "mode": "cert-manager",
             "certManager": {"issuerRef": {"name": "own", "kind": "ClusterIssuer"}},
@@ -54,8 +72,15 @@ VARIANTS: dict[str, Object] = {
         "priorityClassName": "high",
         "podAnnotations": {"team": "shop"},
         "podLabels": {"team": "shop"},
-        "backup": {"enabled": True, "credentialsSecret": "backup", "storageClass": "remote"},
-        "restore": {"claim": "backups", "file": "monday.kvb"},
+        "backup": {
+            "enabled": True,
+            "credentialsSecret": "backup",
+            "url": "s3://backups/orders/",
+            "storeSecret": "store",
+            "encryptTo": ["age1first", "age1second"],
+        },
+        "restore": {"url": "s3://backups/old/", "identitySecret": "key"},
+        "prometheusRule": {"enabled": True, "backupAgeHoursMax": 2, "labels": {"release": "prometheus"}},
         "serviceMonitor": {"enabled": True, "labels": {"release": "prometheus"}},
     },
 }
@@ -110,6 +135,46 @@ def test_values_of_config_become_valid_settings() -> None:
         "debug",
     )
     assert list(config.cluster.members) == ["orders-kvnode-0", "orders-kvnode-1", "orders-kvnode-2"]
+    assert config.etcd.listen == {"shop": "0.0.0.0:2379", "k8s": "0.0.0.0:2380", "eu.west": "[::]:2381"}
+    assert config.etcd.access == {"k8s": "any-certificate"}
+
+
+def test_any_nested_value_of_config_survives_the_conversion_to_toml() -> None:
+    section = {"a": {'b."c': [1, 10**12, 0.25, True, {"d": "<é\n\\😀>"}], "e": {}, "f": []}}
+    (config_map,) = render({"config": {"section": section | {"unset": None}}}, "ConfigMap")
+    assert tomllib.loads(config_map["data"]["kvnode.toml"])["section"] == section
+
+
+@pytest.mark.smoke
+def test_both_services_have_the_port_of_each_keyspace() -> None:
+    headless, client = render(VARIANTS["everything"], "Service")
+    for service in (headless, client):
+        assert {port["port"] for port in service["spec"]["ports"]} >= {7401, 2379, 2380, 2381}
+
+
+def test_alert_fires_for_an_old_backup_of_this_release_only(tmp_path: Path) -> None:
+    (rule,) = render(VARIANTS["everything"], "PrometheusRule")
+    labels = {"namespace": "default", "service": "orders-kvnode-headless"}
+    alert = {
+        "exp_labels": labels | {"severity": "warning"},
+        "exp_annotations": rule["spec"]["groups"][0]["rules"][0]["annotations"],
+    }
+    series = 'kvnode_last_backup_timestamp_seconds{{namespace="default",service="{}-kvnode-headless"}}'
+    test = {
+        "interval": "1m",
+        "input_series": [
+            {"series": series.format("orders"), "values": "3600+0x300"},
+            {"series": series.format("current"), "values": "0+60x300"},
+            {"series": series.format("never"), "values": "0+0x300"},
+        ],
+        "alert_rule_test": [
+            {"alertname": "KvnodeBackupTooOld", "eval_time": "3h", "exp_alerts": []},
+            {"alertname": "KvnodeBackupTooOld", "eval_time": "4h", "exp_alerts": [alert]},
+        ],
+    }
+    (tmp_path / "rules.yml").write_text(yaml.safe_dump(rule["spec"]))
+    (tmp_path / "test.yml").write_text(yaml.safe_dump({"rule_files": ["rules.yml"], "tests": [test]}))
+    subprocess.run([program("promtool"), "test", "rules", "test.yml"], cwd=tmp_path, check=True, timeout=120)
 
 
 @pytest.mark.smoke
@@ -133,7 +198,16 @@ def test_service_monitor_selects_only_the_headless_service_and_sets_the_job_of_t
         ({"cluster": {"replicationFactor": 5}}, "replicas is only 3"),
         ({"config": {"cluster": {"id": "other"}}}, "config.cluster is not allowed"),
         ({"config": {"node": {"data_dir": "/data"}}}, "config.node.data_dir is not allowed"),
+        ({"config": {"metrics": {"listen": "127.0.0.1:9401"}}}, "config.metrics.listen must be"),
+        ({"config": {"node": {"listen": "0.0.0.0:7402"}}}, "config.node.listen must be"),
+        ({"keyspaces": {"a": {"port": 2379}, "b": {"port": 2379}}}, "the same port as the keyspace a"),
+        ({"keyspaces": {"a": {"port": 9401}}}, "the same port as the metrics"),
+        ({"keyspaces": {"a": {"port": 2379, "access": "anyone"}}}, "tlsSecret"),
+        ({"users": {"a": {"roles": ["admin"], "passwordSecret": "a"}}}, "cannot have a password"),
+        ({"backup": {"encryptTo": ["AGE-SECRET-KEY-1"]}}, "/backup/encryptTo"),
+        ({"prometheusRule": {"enabled": True}}, "set serviceMonitor.enabled"),
         ({"restore": {"file": "monday.kvb"}}, "restore.file needs restore.claim"),
+        ({"restore": {"file": "monday.kvb", "claim": "a", "url": "s3://a/b"}}, "exclude each other"),
     ],
 )
 def test_unsafe_values_are_refused(values: Object, message: str) -> None:
@@ -151,7 +225,7 @@ def test_cluster_that_is_down_can_be_reconfigured_which_stops_an_unfinished_remo
     workstation: Workstation,
 ) -> None:
     """No pod runs in this test, so every hook that needs one times out, and its job stays active."""
-    chart = "orders deploy/helm/kvnode --set jobs.requireHealthy=false,replicas"
+    chart = "orders deploy/helm/kvnode --set jobs.checkSettings=false,jobs.requireHealthy=false,replicas"
     deadlines = "kubectl get jobs --output jsonpath={..activeDeadlineSeconds}"
     workstation.run(f"helm install {chart}=4")
     for change in (
@@ -165,10 +239,11 @@ def test_cluster_that_is_down_can_be_reconfigured_which_stops_an_unfinished_remo
         assert "sync-members" not in workstation.run("kubectl get jobs")
 
 
-def test_removal_does_not_start_before_the_health_check_has_passed(workstation: Workstation) -> None:
+def test_removal_does_not_start_before_the_checks_have_passed(workstation: Workstation) -> None:
     workstation.run("helm install orders deploy/helm/kvnode --set replicas=4")
-    output = workstation.fail("helm upgrade orders deploy/helm/kvnode --set replicas=3 --timeout 1s")
-    assert "check-health" in output
+    upgrade = "helm upgrade orders deploy/helm/kvnode --timeout 1s --set replicas=3"
+    assert "check-settings" in workstation.fail(upgrade)
+    assert "check-health" in workstation.fail(f"{upgrade},jobs.checkSettings=false")
     assert "sync-members" not in workstation.run("kubectl get jobs")
 
 
@@ -192,9 +267,8 @@ def test_installation_does_not_ignore_or_overwrite_existing_volumes(workstation:
     workstation.run("helm uninstall orders")
     install = "helm install orders deploy/helm/kvnode --set"
     assert "install with at least 4 replicas" in workstation.fail(f"{install} replicas=3")
-    assert "a restore needs new volumes" in workstation.fail(
-        f"{install} restore.claim=backups,restore.file=a"
-    )
+    for source in ("restore.claim=backups,restore.file=a", "restore.url=s3://backups/a"):
+        assert "a restore needs new volumes" in workstation.fail(f"{install} {source}")
     workstation.run(f"{install} replicas=4")
 
 

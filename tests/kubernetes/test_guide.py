@@ -3,27 +3,47 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from tests.kubernetes.control_plane import ApiError
-from tests.kubernetes.kubelet import Kubelet, Pod
-from tests.kubernetes.workstation import Workstation, until
+from tests.kubernetes.control_plane import ApiError, Object, until
+from tests.kubernetes.workstation import Pod, Workstation
 from tests.support.doc_commands import blocks, difference
+from tests.support.s3 import S3Server, start_s3
 from tests.support.source_files import ROOT
+from tests.systemd.sandbox.network import OWN_ADDRESS
 
 UPGRADE = "helm upgrade orders deploy/helm/kvnode --reuse-values"
 KVCTL = "kubectl exec deploy/orders-kvnode-admin -- kvctl"
+ETCD_KEY = {"key": "a2V5"}
+ETCD_VALUE = "dmFsdWU="
+
+
+@pytest.fixture
+def namespace() -> str:
+    """Use the namespace of the page's examples."""
+    return "default"
+
+
+@pytest.fixture
+def s3(workstation: Workstation) -> Iterator[S3Server]:
+    """Run an object store that the pods can reach, and write the page's file `store.env`."""
+    with ExitStack() as stack:
+        server = workstation.plane.network.call(lambda: stack.enter_context(start_s3(OWN_ADDRESS)))
+        variables = "".join(f"{name}={value}\n" for name, value in server.environment.items())
+        (workstation.directory / "store.env").write_text(variables)
+        yield server
 
 
 class Guide:
     """The page's commands, and the release that they install."""
 
-    def __init__(self, workstation: Workstation, kubelet: Kubelet) -> None:
+    def __init__(self, workstation: Workstation) -> None:
         self.workstation = workstation
-        self.kubelet = kubelet
         self.remaining = blocks((ROOT / "docs/kubernetes.md").read_text())
 
     def follow(self, section: str) -> None:
@@ -33,20 +53,16 @@ class Guide:
             block = self.remaining.pop(0)
             if block.is_repeatable:
                 until(lambda block=block: self.workstation.attempt(block.commands)[0] == 0, block.commands)
-            output = self.workstation.run(block.commands)
+            code, output = self.workstation.attempt(block.commands)
+            assert code == block.exit_code, f"line {block.line}\n{output}"
             assert not (problem := difference(block.expected, output)), (
                 f"line {block.line}: {problem}\n{output}"
             )
 
-    def node(self, number: int) -> Pod:
-        """Return the latest pod of a node, once it exists."""
-        pod = until(lambda: self.kubelet.pod(f"orders-kvnode-{number}"), f"pod {number}")
-        assert pod is not None
-        return pod
-
-    def nodes(self, count: int) -> list[Pod]:
-        """Return the latest pods of the first nodes."""
-        return [self.node(number) for number in range(count)]
+    def nodes(self, count: int) -> list[Pod | None]:
+        """Return the pods of the first nodes."""
+        pods = self.workstation.nodes()
+        return [pods.get(number) for number in range(count)]
 
     def members(self) -> list[str]:
         """Return the names of the members without their common prefix, once no shard is moving."""
@@ -58,24 +74,63 @@ class Guide:
 
         return until(settled, "the end of all moves")
 
-    def start_writer(self) -> Pod:
+    def call_etcd(self, method: str, body: Object) -> Object:
+        """Call the keyspace `shop` through the service, as the declared user with its password."""
+        options = "--cacert orders/admin/ca.crt"
+        login = {"name": "app", "password": "example"}
+        token = self.workstation.call_etcd("orders-kvnode", 2379, "auth/authenticate", login, options)[
+            "token"
+        ]
+        options += f" --header 'Authorization: {token}'"
+        return self.workstation.call_etcd("orders-kvnode", 2379, method, body, options)
+
+    def start_writer(self) -> None:
         """Run writer.py in a pod that is like the admin's, and wait for its first write."""
-        admin = next(pod for pod in self.kubelet.pods.values() if "-admin-" in pod.name).manifest["spec"]
-        uri = f"kv://orders-kvnode.{self.kubelet.namespace}.svc.cluster.local:7401?timeout=30"
-        container = admin["containers"][0] | {
-            "command": ["python", str(Path(__file__).with_name("writer.py")), uri]
-        }
-        spec = admin | {
-            "containers": [container],
-            "restartPolicy": "Never",
-            "terminationGracePeriodSeconds": 120,
-        }
-        path = f"/api/v1/namespaces/{self.kubelet.namespace}/pods"
-        self.kubelet.plane.request("POST", path, {"metadata": {"name": "writer"}, "spec": spec})
-        writer = until(lambda: self.kubelet.pod("writer"), "the writer")
-        assert writer is not None
-        until(lambda: writer.log, "the first write")
-        return writer
+        deployment = self.workstation.objects("deployments", "apis/apps/v1")["orders-kvnode-admin"]
+        spec = deployment["spec"]["template"]["spec"] | {"restartPolicy": "Never"}
+        script = Path(__file__).with_name("writer.py").read_text()
+        uri = "kv://orders-kvnode.default.svc.cluster.local:7401?timeout=30"
+        spec["containers"][0]["command"] = ["/opt/kvnode/bin/python", "-c", script, uri]
+        pod = {"metadata": {"name": "writer"}, "spec": spec}
+        self.workstation.plane.request("POST", "/api/v1/namespaces/default/pods", pod)
+        self.workstation.run("kubectl wait pod/writer --for condition=Ready --timeout 5m")
+        self.wait_for_write()
+
+    def wait_for_write(self) -> None:
+        """Wait until the writer has made progress. Fail if it has ended."""
+        before = self.workstation.log("writer")
+        until(lambda: self.workstation.log("writer") != before or self._has_writer_ended(), "another write")
+        assert not self._has_writer_ended(), self.workstation.log("writer")[-3000:]
+
+    def stop_writer(self) -> int:
+        """Let the writer check all its writes, and return their number."""
+        self.workstation.run("kubectl exec writer -- sh -c 'kill 1'")
+        until(self._has_writer_ended, "the end of the writer")
+        *numbers, last = self.workstation.log("writer").splitlines()
+        assert last == "all writes are stored", "\n".join([*numbers[-30:], last])
+        return int(numbers[-1]) + 1
+
+    def _has_writer_ended(self) -> bool:
+        return bool(self.workstation.objects("pods")["writer"]["status"]["phase"] != "Running")
+
+
+def declare(guide: Guide) -> None:
+    """The keyspace is served, and a later change of the declarations restarts no pod."""
+    workstation = guide.workstation
+    guide.follow("Declare keyspaces, users and roles")
+    assert "error" not in guide.call_etcd("kv/put", ETCD_KEY | {"value": ETCD_VALUE})
+    before = guide.nodes(3)
+    prefixes = ["", "it's $(HOME) $$ `id`"]
+    values = {"roles": {"odd": {"read": prefixes}}, "keyspaces": {"shop": {"options": {"history-age": "2h"}}}}
+    (workstation.directory / "more.json").write_text(json.dumps(values))
+    workstation.run(f"{UPGRADE} --values more.json --wait --wait-for-jobs")
+    roles = {
+        role["name"]: role for role in json.loads(workstation.run(f"{KVCTL} role list -o json"))["roles"]
+    }
+    assert sorted(roles["odd"]["read"]) == prefixes
+    (keyspace,) = json.loads(workstation.run(f"{KVCTL} etcd list -o json"))["keyspaces"]
+    assert (keyspace["keys"], keyspace["retention"]["age_s"]) == (1, 7200)
+    assert guide.nodes(3) == before
 
 
 def add_node(guide: Guide) -> None:
@@ -84,36 +139,50 @@ def add_node(guide: Guide) -> None:
     guide.follow("Add nodes")
     assert guide.members() == ["0", "1", "2", "3"]
     assert guide.nodes(3) == before
-    assert [pod.exit_codes for pod in guide.nodes(4)] == [[]] * 4
 
 
-def update_with_stale_dns(guide: Guide) -> None:
-    """The rolling update halts at a restarted pod that its peers cannot reach, and then completes."""
-    before = guide.nodes(4)
-    guide.kubelet.stale_names[before[2].name] = before[2].address
+def update(guide: Guide) -> None:
+    """The rolling update stops a pod only after the previous one has become ready."""
+    before = {pod.uid for pod in guide.workstation.nodes().values()}
+    have_served = set(before)
+
+    def is_done() -> bool:
+        pods = guide.workstation.nodes().values()
+        have_served.update(pod.uid for pod in pods if pod.is_ready)
+        assert sum(pod.uid in have_served and not pod.is_stopping for pod in pods) >= 3
+        return upgrade.done()
+
     with ThreadPoolExecutor() as pool:
-        update = pool.submit(guide.follow, "Change settings or the image")
-        try:
-            until(lambda: guide.node(2) is not before[2] or update.done(), "the restart of pod 2")
-            restarted = guide.node(2)
-            until(lambda: '"serving"' in restarted.log or before[1].stopping.is_set(), "the end of its start")
-            enough = restarted.failed_readiness_probes + 3
-            until(
-                lambda: restarted.failed_readiness_probes >= enough or before[1].stopping.is_set(), "probes"
-            )
-            assert not before[1].stopping.is_set()
-        finally:
-            guide.kubelet.stale_names.clear()
-        update.result()
-    assert all(pod.has_ended for pod in before)
+        upgrade = pool.submit(guide.follow, "Change settings or the image")
+        until(is_done, "the rolling update")
+        upgrade.result()
+    assert not before & {pod.uid for pod in guide.workstation.nodes().values()}
     dump = "kubectl exec orders-kvnode-0 -- kvnode config dump --config /etc/kvnode/config/kvnode.toml"
     assert "slow_ms = 250" in guide.workstation.run(dump)
 
 
+def make_mistakes(guide: Guide) -> None:
+    """Wrong settings stop no pod, a mistake that no check finds stops one, and neither blocks an upgrade."""
+    workstation = guide.workstation
+    before = guide.nodes(4)
+    guide.follow("Checks before an upgrade")
+    for values, message in (
+        ("config.tracing.file=/spans.json", "cannot write spans"),
+        ("keyspaces.shop.tlsSecret=missing", "/etc/kvnode/keyspaces/shop/tls.crt"),
+    ):
+        assert message in workstation.fail(f"{UPGRADE} --set {values}")
+    assert guide.nodes(4) == before
+    workstation.run(f"{UPGRADE} --set resources.requests.cpu=1000")
+    until(lambda: "Insufficient cpu" in workstation.run("kubectl events"), "a pod that cannot start")
+    workstation.run(f"{UPGRADE} --set resources.requests.cpu=250m --wait; {KVCTL} health --wait 120")
+    assert guide.nodes(3) == before[:3]
+
+
 def roll_back_failed_removal(guide: Guide) -> None:
     """Helm times out, but its job removes the node. The rollback adds the node again."""
-    guide.workstation.fail(f"{UPGRADE} --set replicas=3,jobs.requireHealthy=false --timeout 1ms")
-    until(lambda: guide.node(3).exit_codes, "the removed node to exit")
+    unchecked = "jobs.checkSettings=false,jobs.requireHealthy=false"
+    guide.workstation.fail(f"{UPGRADE} --set replicas=3,{unchecked} --timeout 1ms")
+    until(lambda: guide.workstation.nodes()[3].restarts, "the removed node to exit")
     guide.workstation.run("helm rollback orders")
     assert guide.members() == ["0", "1", "2", "3~2"]
     guide.workstation.run(f"{KVCTL} health --wait 120")
@@ -138,32 +207,65 @@ def replace_volume(guide: Guide) -> None:
     output = guide.workstation.fail(f"{UPGRADE} --set config.log.level=debug,jobs.healthTimeoutSeconds=0")
     assert "orders-kvnode-check-health" in output
     eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "orders-kvnode-0"}}
-    path = f"/api/v1/namespaces/{guide.kubelet.namespace}/pods/orders-kvnode-0/eviction"
+    path = "/api/v1/namespaces/default/pods/orders-kvnode-0/eviction"
     with pytest.raises(ApiError, match="would violate the pod's disruption budget"):
-        guide.kubelet.plane.request("POST", path, eviction)
+        guide.workstation.plane.request("POST", path, eviction)
     guide.follow("Confirm the replacement")
     assert guide.members() == ["0", "1~2", "2"]
-    assert not any(pod.stopping.is_set() for pod in before)
+    assert guide.nodes(3) == before
 
 
-@pytest.mark.timeout(1800)
-def test_guide_works_and_loses_no_write(workstation: Workstation, kubelet: Kubelet) -> None:
-    guide = Guide(workstation, kubelet)
+def lose_all_volumes(guide: Guide) -> None:
+    """The pods come back as an empty cluster."""
+    before = {pod.uid for pod in guide.workstation.nodes().values()}
+    guide.workstation.run(
+        """
+        kubectl delete pvc --all --wait=false
+        kubectl delete pods --selector app.kubernetes.io/component=node --wait=false
+        """
+    )
+    until(
+        lambda: (
+            sum(pod.is_ready and pod.uid not in before for pod in guide.workstation.nodes().values()) == 3
+        ),
+        "an empty cluster",
+    )
+    assert "not found" in guide.workstation.fail(f"{KVCTL} get greeting --timeout 60")
+
+
+def restore_after_a_failed_attempt(guide: Guide) -> None:
+    """The first attempt lacks the private key."""
+    guide.follow("Restore a backup")
+    install = "helm install orders deploy/helm/kvnode --values orders.yaml"
+    assert "--identity" in guide.workstation.fail(f"{install} --set restore.url=s3://backups/orders/")
+    guide.workstation.run(
+        "helm uninstall orders; kubectl delete job/orders-kvnode-restore pvc/data-orders-kvnode-0"
+    )
+    guide.follow("Install from the bucket")
+
+
+@pytest.mark.timeout(2400)
+@pytest.mark.usefixtures("with_node", "s3")
+def test_guide_works_and_loses_no_write(workstation: Workstation) -> None:
+    guide = Guide(workstation)
     guide.follow("Install")
-    writer = guide.start_writer()
+    workstation.run(f"{KVCTL} backup first.kvb")  # The admin's pod has a writable directory.
+    guide.start_writer()
     for step in (
+        declare,
         add_node,
-        update_with_stale_dns,
+        update,
+        make_mistakes,
         roll_back_failed_removal,
         remove_node_and_reuse_its_volume,
         replace_volume,
     ):
         step(guide)
-        written = writer.log
-        until(lambda written=written: writer.log != written or writer.has_ended, "another write")
-        assert not writer.has_ended, writer.log[-3000:]
-    workstation.run("kubectl delete pod writer")
-    assert writer.log.endswith("all writes are stored\n"), writer.log[-3000:]
+        guide.wait_for_write()
+    written = guide.stop_writer()
     guide.follow("Back up")
-    guide.follow("Restore a backup")
+    lose_all_volumes(guide)
+    restore_after_a_failed_attempt(guide)
     assert not guide.remaining
+    assert workstation.run(f"{KVCTL} get written/{written - 1}") == f"{written - 1}\n"
+    assert guide.call_etcd("kv/range", ETCD_KEY)["kvs"][0]["value"] == ETCD_VALUE

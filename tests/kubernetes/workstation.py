@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -22,6 +24,8 @@ SMALL = {
     "memory: 1Gi": "memory: 256Mi",
 }
 """The changes of the chart's defaults that make a release fit on one small node."""
+RESTRICTED = {"securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}}
+"""The fields that a container needs to meet the Pod Security Standard of the namespaces."""
 
 
 @dataclass(frozen=True)
@@ -112,3 +116,12 @@ class Workstation:
     def log(self, pod: str) -> str:
         """Return the output of a pod's containers, followed by an error for each that has not started."""
         return self.attempt(f"kubectl logs {pod} --all-containers --ignore-errors")[1]
+
+    def call_etcd(self, service: str, port: int, method: str, body: Object, options: str) -> Object:
+        """Call etcd's JSON gateway at a service's name, with further options for curl."""
+        host = f"{service}.{self.namespace}.svc.cluster.local:{port}"
+        address = self.objects("services")[service]["spec"]["clusterIP"]
+        # kube-proxy may not have learned yet that the pods are ready.
+        command = f"curl --silent --retry 5 --retry-connrefused --resolve {host}:{address} {options}"
+        output = self.run(f"{command} https://{host}/v3/{method} --data {shlex.quote(json.dumps(body))}")
+        return dict(json.loads(output))

@@ -216,7 +216,10 @@ REMAINING = (
     _deployment(
         "kubernetes",
         "deploy/helm/*",
+        "deploy/image/*",
+        "Containerfile",
         "docs/kubernetes.md",
+        "tests/containers/engine.py",
         "tests/systemd/sandbox/*",
         "tools/etcd.py",
         lane=CLUSTERS,

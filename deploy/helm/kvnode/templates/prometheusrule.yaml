@@ -12,8 +12,8 @@ spec:
       rules:
         - alert: KvnodeBackupTooOld
           expr: >-
-            time() - max by (namespace, service) (kvnode_last_backup_timestamp_seconds{namespace="{{ .Release.Namespace }}",
-            service="{{ $name }}-headless"}) > {{ $hours }} * 3600
+            abs(time() - max by (namespace, service) (kvnode_last_backup_timestamp_seconds{
+            namespace="{{ .Release.Namespace }}", service="{{ $name }}-headless"})) > {{ $hours }} * 3600
           for: 15m
           labels: {severity: warning}
           annotations:
