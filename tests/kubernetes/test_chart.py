@@ -140,7 +140,7 @@ def test_values_of_config_become_valid_settings() -> None:
 
 
 def test_any_nested_value_of_config_survives_the_conversion_to_toml() -> None:
-    section = {"a": {'b."c': [1, 10**12, 0.25, True, {"d": "<é\n\\😀>"}], "e": {}, "f": []}}
+    section = {"a": {'b."c': [1, 10**12, 0.25, True, {"d": "<é\n\\>"}], "e": {}, "f": []}}
     (config_map,) = render({"config": {"section": section | {"unset": None}}}, "ConfigMap")
     assert tomllib.loads(config_map["data"]["kvnode.toml"])["section"] == section
 

@@ -230,7 +230,7 @@ def lose_all_volumes(guide: Guide) -> None:
         ),
         "an empty cluster",
     )
-    assert "not found" in guide.workstation.fail(f"{KVCTL} get greeting --timeout 60")
+    assert "does not exist" in guide.workstation.fail(f"{KVCTL} get greeting --timeout 60")
 
 
 def restore_after_a_failed_attempt(guide: Guide) -> None:

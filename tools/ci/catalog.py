@@ -44,12 +44,12 @@ def _all_of(*commands: str) -> str:
     return "".join(f"{command} || status=$?; " for command in commands) + "exit ${status-0}"
 
 
-def _deployment(
-    name: str, *own_files: str, lane: str = DEPLOYMENT, needs: Sequence[str] = ("wheel",)
-) -> Group:
+def _deployment(name: str, *own_files: str, needs: Sequence[str] = ("wheel",)) -> Group:
     """Return the optional group of the directory tests/NAME."""
     command = f"{WHEEL_PYTEST} tests/{name}"
-    return Group(name, lane, command, needs, WHEEL, f"{command} -m smoke", (f"tests/{name}/*", *own_files))
+    return Group(
+        name, DEPLOYMENT, command, needs, WHEEL, f"{command} -m smoke", (f"tests/{name}/*", *own_files)
+    )
 
 
 FAST = (
@@ -213,16 +213,23 @@ REMAINING = (
     _deployment(
         "systemd", "systemd/*", "deploy/debian/*", "tools/deb.py", "docs/operations.md", "kvnode/process/*"
     ),
-    _deployment(
+    # The image of these tests is pure Python, so they need no wheel.
+    Group(
         "kubernetes",
-        "deploy/helm/*",
-        "deploy/image/*",
-        "Containerfile",
-        "docs/kubernetes.md",
-        "tests/containers/engine.py",
-        "tests/systemd/sandbox/*",
-        "tools/etcd.py",
-        lane=CLUSTERS,
+        CLUSTERS,
+        f"{PYTEST} tests/kubernetes",
+        variables=SOURCES,
+        smoke=f"{PYTEST} -m smoke tests/kubernetes",
+        own_files=(
+            "tests/kubernetes/*",
+            "deploy/helm/*",
+            "deploy/image/*",
+            "Containerfile",
+            "docs/kubernetes.md",
+            "tests/containers/engine.py",
+            "tests/systemd/sandbox/*",
+            "tools/etcd.py",
+        ),
     ),
     _deployment(
         "containers",
