@@ -160,16 +160,10 @@ class Node:
         return self.storage.status.state()
 
     @property
-    def state_for_readiness(self) -> NodeState:
-        """The state on which the readiness probe is based.
-
-        A lack of disk space counts only while another node is ACTIVE. Otherwise a load balancer would have no
-        node left, although all of them still serve reads.
-        """
-        detector = self.core.detector
-        if any(detector.state(peer) == NODE_STATE_ACTIVE for peer in peers_in(self.map, self.me.node)):
-            return self.state
-        return self.storage.status.state_for_reads()
+    def is_out_of_space_everywhere(self) -> bool:
+        """True if this node lacks only disk space to be ACTIVE, and knows no peer that is ACTIVE."""
+        states = map(self.core.detector.state, peers_in(self.map, self.me.node))
+        return self.storage.status.lacks_only_space() and NODE_STATE_ACTIVE not in states
 
     @property
     def kv(self) -> KvService:

@@ -441,7 +441,12 @@ class Process:
     def _why_not_ready(self) -> str:
         node = self._node
         return why_not_ready(
-            node.me.node, node.state_for_readiness, node.replicas, node.map, self._loop.time()
+            node.me.node,
+            node.state,
+            node.replicas,
+            node.map,
+            self._loop.time(),
+            is_out_of_space_everywhere=node.is_out_of_space_everywhere,
         )
 
     def _warn_if_alone(self) -> None:

@@ -39,16 +39,24 @@ def why_not_ready(
     replicas: Mapping[Shard, Replica],
     cluster_map: ClusterMap,
     now: Seconds,
+    *,
+    is_out_of_space_everywhere: bool,
 ) -> str:
     """Return why the node is not ready, or "" if it is.
 
     A ready node counts toward the majority of each of its shards, so a rolling update may stop the next node.
     An election does not end readiness unless it lasts for `STALENESS_REPORTED_MIN`. A shard that moves to the
     node matters only if the node replaces its own lost replica.
+
+    If no node has disk space, each may have missed some entries and cannot catch up. So that a load balancer
+    still has nodes, any node is then ready that can forward reads to a leader.
     """
     voters = {shard: replica for shard, replica in replicas.items() if me in replica.raft.voters}
     is_current = all(_is_recent(replica.staleness(now)) for replica in voters.values())
-    if state != message_pb2.NODE_STATE_ACTIVE or not is_current:
+    is_last_resort = is_out_of_space_everywhere and any(
+        _has_leader(replica, now) for replica in replicas.values()
+    )
+    if (state != message_pb2.NODE_STATE_ACTIVE or not is_current) and not is_last_resort:
         return "; ".join([f"the node is {_name(state)}", *_stale_replicas(voters, now)])
     lost = [
         number
@@ -64,6 +72,12 @@ def _name(state: message_pb2.NodeState) -> str:
 
 def _is_recent(age: Seconds | None) -> bool:
     return age is not None and age <= STALENESS_REPORTED_MIN
+
+
+def _has_leader(replica: Replica, now: Seconds) -> bool:
+    # A follower without disk space does not campaign, so it remembers a leader that is long gone.
+    raft = replica.raft
+    return replica.is_leader or (bool(raft.leader) and _is_recent(now - raft.leader_heard_at))
 
 
 def _stale_replicas(replicas: Mapping[Shard, Replica], now: Seconds) -> list[str]:

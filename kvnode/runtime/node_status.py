@@ -36,23 +36,29 @@ class NodeStatus:
 
     def state(self) -> NodeState:
         """Return INACTIVE while stopping, ACTIVE if the node can serve all its shards, or RECOVERING."""
-        state = self.state_for_reads()
-        # A node without disk space still serves reads, but clients and leaderships should go elsewhere.
-        is_out_of_space = self._driver.out_of_space or self._space.report.is_stuck
-        return NODE_STATE_RECOVERING if is_out_of_space and state == NODE_STATE_ACTIVE else state
-
-    def state_for_reads(self) -> NodeState:
-        """Return the state that the node would report if it had disk space."""
         if self.is_stopping:
             return NODE_STATE_INACTIVE
+        # A node without disk space still serves reads, but clients and leaderships should go elsewhere.
+        return (
+            NODE_STATE_ACTIVE if self._has_data() and not self._is_out_of_space() else NODE_STATE_RECOVERING
+        )
+
+    def lacks_only_space(self) -> bool:
+        """Return True if the node has no disk space, and would be ACTIVE otherwise."""
+        return not self.is_stopping and self._has_data() and self._is_out_of_space()
+
+    def _has_data(self) -> bool:
         serving = self._serving.values()
         corrupt_shards = self._store.corrupt_shards
         for replica in serving:
             if replica.installing or replica.shard in corrupt_shards:
-                return NODE_STATE_RECOVERING
+                return False
         if not self._has_caught_up:
             self._has_caught_up = all(replica.caught_up for replica in serving)
-        return NODE_STATE_ACTIVE if self._has_caught_up else NODE_STATE_RECOVERING
+        return self._has_caught_up
+
+    def _is_out_of_space(self) -> bool:
+        return self._driver.out_of_space or self._space.report.is_stuck
 
     def progress(self) -> Progress:
         """Return the counters from which peers can tell that the event loop and the disk make progress."""

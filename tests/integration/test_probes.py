@@ -11,6 +11,7 @@ import psutil
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+import kvclient
 from kvctl.playground.cluster import Node
 from kvctl.playground.files import PlaygroundError
 from kvctl.remote.faults import FaultClient, disk_fault
@@ -84,15 +85,18 @@ def test_node_without_disk_space_is_ready_only_if_no_other_node_has_space(tmp_pa
         cluster.up()
         wait_for(READY, READY, READY)
         with FaultClient() as faults:
-            faults.inject(cluster.node("n1").address, disk_fault(full=True))
+            faults.inject(cluster.node("n1").address, disk_fault(full=True), for_s=3600)
             wait_for(ALIVE, READY, READY)
+            with kvclient.connect_sync(f"kv://{cluster.node('n2').address}?timeout=60") as client:
+                client.put("missed by n1", "value")
+            harness.until(lambda: "not up to date" in get(cluster.node("n1"), "/readyz")[1])
             for name in ("n2", "n3"):
-                faults.inject(cluster.node(name).address, disk_fault(full=True))
+                faults.inject(cluster.node(name).address, disk_fault(full=True), for_s=3600)
             harness.until(lambda: all(status.out_of_space for status in harness.statuses(cluster).values()))
             wait_for(READY, READY, READY)
-            for name in ("n2", "n3"):
-                faults.heal(cluster.node(name).address)
-            wait_for(ALIVE, READY, READY)
+        # A node that is cut off knows no peer with space either, but it cannot serve strong reads.
+        cluster.kill_all(["n2", "n3"])
+        harness.until(lambda: answers(cluster.node("n1")) == ALIVE, what="the end of n1's readiness")
     finally:
         cluster.down(timeout_s=5)
 

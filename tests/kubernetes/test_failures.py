@@ -156,7 +156,7 @@ def test_full_disks_keep_the_pods_ready_and_can_be_backed_up_to_a_volume(worksta
         for n in 0 1 2; do kubectl exec kvnode-$n -- sh -c '! cat /dev/zero > /var/lib/kvnode/filler'; done
         """
     )
-    until(lambda: workstation.attempt(f"{KVCTL} health")[1].count("is full") == 3, "full stores")
+    until(lambda: "is full" in workstation.attempt(f"{KVCTL} put refused hello")[1], "full stores")
     assert workstation.run(f"{kvctl} del deleted").startswith("deleted")
 
     # Without space even for the WAL, the nodes only serve reads.

@@ -45,8 +45,14 @@ async def test_status_reports_a_full_disk(nodes: InMemoryCluster) -> None:
 
 def problem_of(node: Node, cluster_map: ClusterMap | None = None) -> str:
     """Return why the node is not ready."""
-    state = node.state_for_readiness
-    return why_not_ready(node.me.node, state, node.replicas, cluster_map or node.map, node.loop.time())
+    return why_not_ready(
+        node.me.node,
+        node.state,
+        node.replicas,
+        cluster_map or node.map,
+        node.loop.time(),
+        is_out_of_space_everywhere=node.is_out_of_space_everywhere,
+    )
 
 
 @on_in_memory_cluster
