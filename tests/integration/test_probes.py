@@ -11,7 +11,6 @@ import psutil
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-import kvclient
 from kvctl.playground.cluster import Node
 from kvctl.playground.files import PlaygroundError
 from kvctl.remote.faults import FaultClient, disk_fault
@@ -87,7 +86,7 @@ def test_node_without_disk_space_is_ready_only_if_no_other_node_has_space(tmp_pa
         with FaultClient() as faults:
             faults.inject(cluster.node("n1").address, disk_fault(full=True), for_s=3600)
             wait_for(ALIVE, READY, READY)
-            with kvclient.connect_sync(f"kv://{cluster.node('n2').address}?timeout=60") as client:
+            with harness.connect_sync(cluster) as client:
                 client.put("missed by n1", "value")
             harness.until(lambda: "not up to date" in get(cluster.node("n1"), "/readyz")[1])
             for name in ("n2", "n3"):
