@@ -11,6 +11,8 @@ import psutil
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from kvclient import Client
+from kvclient.errors import NoSpace
 from kvctl.playground.cluster import Node
 from kvctl.playground.files import PlaygroundError
 from kvctl.remote.faults import FaultClient, disk_fault
@@ -80,6 +82,13 @@ def test_node_without_disk_space_is_ready_only_if_no_other_node_has_space(tmp_pa
     def wait_for(*expected: tuple[int | bool, ...]) -> None:
         harness.until(lambda: tuple(map(answers, cluster.nodes)) == expected, what=f"the probes {expected}")
 
+    def is_written(client: Client) -> bool:
+        try:
+            client.put("missed by n1", "value")
+        except NoSpace:
+            return False
+        return True
+
     try:
         cluster.up()
         wait_for(READY, READY, READY)
@@ -87,7 +96,7 @@ def test_node_without_disk_space_is_ready_only_if_no_other_node_has_space(tmp_pa
             faults.inject(cluster.node("n1").address, disk_fault(full=True), for_s=3600)
             wait_for(ALIVE, READY, READY)
             with harness.connect_sync(cluster) as client:
-                client.put("missed by n1", "value")
+                harness.until(lambda: is_written(client), what="a write after n1 has handed over its shards")
             harness.until(lambda: "not up to date" in get(cluster.node("n1"), "/readyz")[1])
             for name in ("n2", "n3"):
                 faults.inject(cluster.node(name).address, disk_fault(full=True), for_s=3600)
