@@ -11,8 +11,11 @@ import psutil
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from kvclient import Client
+from kvclient.errors import NoSpace
 from kvctl.playground.cluster import Node
 from kvctl.playground.files import PlaygroundError
+from kvctl.remote.faults import FaultClient, disk_fault
 from tests.integration.launcher import node_command
 from tests.support import harness
 from tests.support.cluster import create_cluster
@@ -67,6 +70,41 @@ def test_node_is_always_alive_but_ready_only_with_a_majority(tmp_path: Path) -> 
         assert answers(cluster.node("n1")) == ALIVE
         cluster.start("n2")
         wait_for(READY)
+    finally:
+        cluster.down(timeout_s=5)
+
+
+@pytest.mark.any_transport
+def test_node_without_disk_space_is_ready_only_if_no_other_node_has_space(tmp_path: Path) -> None:
+    """A load balancer must prefer the nodes that can write, but must not leave readers without any node."""
+    cluster = create_cluster(tmp_path, 3, 2, {"metrics.listen": "127.0.0.1:0", "faults.enabled": True})
+
+    def wait_for(*expected: tuple[int | bool, ...]) -> None:
+        harness.until(lambda: tuple(map(answers, cluster.nodes)) == expected, what=f"the probes {expected}")
+
+    def is_written(client: Client) -> bool:
+        try:
+            client.put("missed by n1", "value")
+        except NoSpace:
+            return False
+        return True
+
+    try:
+        cluster.up()
+        wait_for(READY, READY, READY)
+        with FaultClient() as faults:
+            faults.inject(cluster.node("n1").address, disk_fault(full=True), for_s=3600)
+            wait_for(ALIVE, READY, READY)
+            with harness.connect_sync(cluster) as client:
+                harness.until(lambda: is_written(client), what="a write after n1 has handed over its shards")
+            harness.until(lambda: "not up to date" in get(cluster.node("n1"), "/readyz")[1])
+            for name in ("n2", "n3"):
+                faults.inject(cluster.node(name).address, disk_fault(full=True), for_s=3600)
+            harness.until(lambda: all(status.out_of_space for status in harness.statuses(cluster).values()))
+            wait_for(READY, READY, READY)
+        # A node that is cut off knows no peer with space either, but it cannot serve strong reads.
+        cluster.kill_all(["n2", "n3"])
+        harness.until(lambda: answers(cluster.node("n1")) == ALIVE, what="the end of n1's readiness")
     finally:
         cluster.down(timeout_s=5)
 
