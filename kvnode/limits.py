@@ -17,6 +17,11 @@ def admit(count: int, limit: int, what: str, *, shard: int | None = None, node: 
         raise Overloaded(f"{location}: {limit} {what}, which is the maximum", **where)
 
 
+def forwarded_response_size_bytes_max() -> int:
+    """Return the size of the largest response that fits into a message to a peer."""
+    return PEER_MESSAGE_SIZE_BYTES_MAX - 2 * RELAY_MESSAGE_SIZE_BYTES
+
+
 def scan_cost(key: bytes) -> int:
     """Return the number of rows that a key counts as in the limits on the work of a scan.
 
@@ -345,6 +350,8 @@ EXPIRE_MAX = 256
 
 KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX = 3 * 1024 * 1024
 """The keys and values in the response to a write in a keyspace, which is stored for retries."""
+KEYSPACE_DELETE_WORK_MAX = 20_000
+"""The work of deleting a keyspace's ranges, or the keys of its lease, in one entry. More is done in steps."""
 KEYSPACE_LEASE_KEYS_LISTED_MAX = 100_000
 KEYSPACE_RESPONSES_SIZE_BYTES_MAX = 512 * 1024 * 1024
 """The size of a response to a read of a keyspace. Reads wait while unfinished ones exceed it together."""

@@ -50,6 +50,7 @@ ROOTS: tuple[Any, ...] = (
     replication_pb2.AppendResponse,
     replication_pb2.Command,
     replication_pb2.EndedTransaction,
+    replication_pb2.KeyspaceDeletion,
     replication_pb2.PreparedTransaction,
     replication_pb2.ReadIndexRequest,
     replication_pb2.ReadIndexResponse,

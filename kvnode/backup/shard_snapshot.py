@@ -11,9 +11,11 @@ from kvapi.v1.backup_peer_pb2 import CommittedTransaction, SnapshotVote
 from kvapi.v1.keyspaces_pb2 import KeyspaceInfo
 from kvapi.v1.two_phase_commit_pb2 import TransactionId
 from kvcommon.backup_format import optional_columns
+from kvnode.protocol.two_phase_commit.locks import Interval
 from kvnode.shard.evaluate import effects_of
 from kvnode.shard.keyspace.history import DROPPING, Keyspace
 from kvnode.shard.keyspace.leases import split_lease_name
+from kvnode.shard.keyspace.requests import KeyRanges
 from kvnode.shard.row_layout import DATA
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.transaction_table import TxnOutcome
@@ -73,6 +75,7 @@ class ShardSnapshot:
     """A point-in-time view of the keys of a shard that start with a prefix, and of their keyspaces.
 
     A keyspace that is being dropped is left out with its remaining keys, because the drop was acknowledged.
+    An unfinished deletion counts as finished, because it can no longer fail (invariant 36).
     """
 
     def __init__(self, state: StateMachine, table: Table, prefix: bytes = b"") -> None:
@@ -88,7 +91,10 @@ class ShardSnapshot:
             if keyspace.info.state != DROPPING
             and (keyspace.prefix.startswith(prefix) or prefix.startswith(keyspace.prefix))
         }
-        self._dropped = [keyspace.prefix for keyspace in keyspaces if keyspace.info.state == DROPPING]
+        self._removed_ranges = KeyRanges()
+        self._removed_leases: dict[int, Interval] = {}
+        for keyspace in keyspaces:
+            self._add_removed_keys(keyspace)
         self._position = DATA + prefix
         self._end = successor(self._position) or b""
         self._rows = table.view(self._position, self._end)
@@ -101,6 +107,16 @@ class ShardSnapshot:
             for succeeded, branch in ((True, vote.part.then), (False, vote.part.otherwise))
             if vote.matched or not succeeded
         }
+
+    def _add_removed_keys(self, keyspace: Keyspace) -> None:
+        deletion = keyspace.deletion
+        if keyspace.info.state == DROPPING:
+            self._removed_ranges.add(keyspace.prefix + b"\0", keyspace.end)
+        elif deletion is not None and deletion.lease:
+            self._removed_leases[deletion.lease] = Interval(deletion.start, deletion.end)
+        elif deletion is not None:
+            for left in deletion.ranges:
+                self._removed_ranges.add(left.start, left.end)
 
     def next_rows(self, slices: int, size_bytes: int) -> Span:
         """Return the stored rows of the next slices, up to about `size_bytes`."""
@@ -120,7 +136,7 @@ class ShardSnapshot:
         size = 0
         for count, (key, version) in enumerate(self._versions_with_commits(commits), 1):
             size += len(key) + len(version.value or b"")
-            if version.value is not None and self._dropped and self._is_dropped(key[1:]):
+            if version.value is not None and self._is_removed(key[1:], version):
                 self._count(1)
             elif version.value is not None:
                 keys.append(key[1:])
@@ -149,8 +165,9 @@ class ShardSnapshot:
         if found:
             yield BackupChunk(keyspaces=found.values())
 
-    def _is_dropped(self, key: bytes) -> bool:
-        return any(key.startswith(prefix) and key != prefix for prefix in self._dropped)
+    def _is_removed(self, key: bytes, version: Version) -> bool:
+        within = self._removed_leases.get(version.lease)
+        return self._removed_ranges.holds(key) or (within is not None and within.holds(key))
 
     def _versions_with_commits(
         self, commits: Iterable[CommittedTransaction]
@@ -220,6 +237,6 @@ def _saved_info(keyspace: Keyspace) -> KeyspaceInfo:
         state=info.state,
         retention=info.retention,
         created=info.created,
-        revision=info.revision,
+        revision=info.revision + (keyspace.deletion is not None),
         compacted=info.compacted,
     )

@@ -6993,6 +6993,7 @@ class KeyspaceRequest(protobuf.Message):
         "lease_time_to_live",
         "list_shard",
         "member",
+        "omits_deleted_keys",
         "own_leases_only",
         "owner",
         "put",
@@ -7052,6 +7053,7 @@ class KeyspaceRequest(protobuf.Message):
         announce: KeyspaceEndpoint | None = None,
         shard: int = 0,
         allowed_prefixes: list[bytes] | None = None,
+        omits_deleted_keys: bool = False,
     ) -> None:
         self.keyspace = keyspace
         self.request = request
@@ -7080,6 +7082,7 @@ class KeyspaceRequest(protobuf.Message):
         self.announce = announce
         self.shard = shard
         self.allowed_prefixes: list[bytes] = [] if allowed_prefixes is None else allowed_prefixes
+        self.omits_deleted_keys = omits_deleted_keys
 
     @property
     def which_operation(self) -> str:
@@ -7180,6 +7183,8 @@ class KeyspaceRequest(protobuf.Message):
             protobuf.write_uint32(out, 26, self.shard)
         for allowed_prefixes_item in self.allowed_prefixes:
             protobuf.write_blob(out, 27, allowed_prefixes_item)
+        if self.omits_deleted_keys:
+            protobuf.write_boolean(out, 40, self.omits_deleted_keys)
         return out.getvalue()
 
     @staticmethod
@@ -7272,6 +7277,8 @@ class KeyspaceRequest(protobuf.Message):
             elif tag == 218:
                 reader.count_part()
                 decoded.allowed_prefixes.append(reader.blob())
+            elif tag == 320:
+                decoded.omits_deleted_keys = reader.boolean()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -7325,6 +7332,43 @@ class KeyspaceCollectCommand(protobuf.Message):
         return decoded
 
 
+class KeyspaceStepCommand(protobuf.Message):
+    """The message `kvapi.v1.KeyspaceStepCommand`."""
+
+    __slots__ = ("keyspace",)
+
+    def __init__(self, *, keyspace: str = "") -> None:
+        self.keyspace = keyspace
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.keyspace:
+            protobuf.write_text(out, 1, self.keyspace)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> KeyspaceStepCommand:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return KeyspaceStepCommand.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.KeyspaceStepCommand, data, parts_max)
+        return KeyspaceStepCommand.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> KeyspaceStepCommand:
+        """Read the message that extends to the offset `end`."""
+        decoded = KeyspaceStepCommand()
+        while reader.at < end:
+            tag = reader.tag()
+            if tag == 10:
+                decoded.keyspace = reader.text()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
 class Command(protobuf.Message):
     """The message `kvapi.v1.Command`."""
 
@@ -7343,6 +7387,7 @@ class Command(protobuf.Message):
         "hlc",
         "keyspace",
         "keyspace_collect",
+        "keyspace_step",
         "prepare",
         "put",
         "request",
@@ -7375,6 +7420,7 @@ class Command(protobuf.Message):
     DELETE_PREFIX_FIELD: Final = 23
     KEYSPACE_FIELD: Final = 24
     KEYSPACE_COLLECT_FIELD: Final = 25
+    KEYSPACE_STEP_FIELD: Final = 40
 
     def __init__(
         self,
@@ -7404,6 +7450,7 @@ class Command(protobuf.Message):
         keyspace: KeyspaceRequest | None = None,
         keyspace_collect: KeyspaceCollectCommand | None = None,
         space_allowance: int = 0,
+        keyspace_step: KeyspaceStepCommand | None = None,
     ) -> None:
         self.hlc = hlc
         self.term_start = term_start
@@ -7430,6 +7477,7 @@ class Command(protobuf.Message):
         self.keyspace = keyspace
         self.keyspace_collect = keyspace_collect
         self.space_allowance = space_allowance
+        self.keyspace_step = keyspace_step
 
     @property
     def which_operation(self) -> str:
@@ -7472,6 +7520,8 @@ class Command(protobuf.Message):
             return "keyspace"
         if self.keyspace_collect is not None:
             return "keyspace_collect"
+        if self.keyspace_step is not None:
+            return "keyspace_step"
         return ""
 
     def encode(self) -> bytes:
@@ -7526,6 +7576,8 @@ class Command(protobuf.Message):
             protobuf.write_blob(out, 25, self.keyspace_collect.encode())
         if self.space_allowance:
             protobuf.write_uint64(out, 26, self.space_allowance)
+        if self.keyspace_step is not None:
+            protobuf.write_blob(out, 40, self.keyspace_step.encode())
         return out.getvalue()
 
     @staticmethod
@@ -7613,6 +7665,9 @@ class Command(protobuf.Message):
                 decoded.keyspace_collect = KeyspaceCollectCommand.read(reader, reader.enter())
             elif tag == 208:
                 decoded.space_allowance = reader.uint64()
+            elif tag == 322 and not has_operation:
+                has_operation = True
+                decoded.keyspace_step = KeyspaceStepCommand.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -7691,6 +7746,161 @@ class EndedTransaction(protobuf.Message):
                 decoded.number = reader.uint64()
             elif tag == 58 and decoded.early is None:
                 decoded.early = EarlyCommit.read(reader, reader.enter())
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class KeyspaceDeletedRange(protobuf.Message):
+    """The message `kvapi.v1.KeyspaceDeletedRange`."""
+
+    __slots__ = ("deleted", "end", "start")
+
+    def __init__(self, *, start: bytes = b"", end: bytes = b"", deleted: int = 0) -> None:
+        self.start = start
+        self.end = end
+        self.deleted = deleted
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if len(self.start):
+            protobuf.write_blob(out, 1, self.start)
+        if len(self.end):
+            protobuf.write_blob(out, 2, self.end)
+        if self.deleted:
+            protobuf.write_int64(out, 3, self.deleted)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> KeyspaceDeletedRange:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return KeyspaceDeletedRange.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.KeyspaceDeletedRange, data, parts_max)
+        return KeyspaceDeletedRange.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> KeyspaceDeletedRange:
+        """Read the message that extends to the offset `end`."""
+        decoded = KeyspaceDeletedRange()
+        while reader.at < end:
+            tag = reader.tag()
+            if tag == 10:
+                decoded.start = reader.blob()
+            elif tag == 18:
+                decoded.end = reader.blob()
+            elif tag == 24:
+                decoded.deleted = reader.int64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class KeyspaceDeletion(protobuf.Message):
+    """The message `kvapi.v1.KeyspaceDeletion`."""
+
+    __slots__ = (
+        "cause",
+        "changes",
+        "end",
+        "finished_ranges",
+        "index",
+        "lease",
+        "ranges",
+        "request",
+        "response",
+        "start",
+    )
+    RANGES_FIELD: Final = 2
+    REQUEST_FIELD: Final = 9
+
+    def __init__(
+        self,
+        *,
+        index: int = 0,
+        ranges: list[KeyspaceDeletedRange] | None = None,
+        finished_ranges: int = 0,
+        lease: int = 0,
+        cause: int = 0,
+        changes: int = 0,
+        start: bytes = b"",
+        end: bytes = b"",
+        request: RequestId | None = None,
+        response: bytes = b"",
+    ) -> None:
+        self.index = index
+        self.ranges: list[KeyspaceDeletedRange] = [] if ranges is None else ranges
+        self.finished_ranges = finished_ranges
+        self.lease = lease
+        self.cause = cause
+        self.changes = changes
+        self.start = start
+        self.end = end
+        self.request = request
+        self.response = response
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.index:
+            protobuf.write_uint64(out, 1, self.index)
+        for ranges_item in self.ranges:
+            protobuf.write_blob(out, 2, ranges_item.encode())
+        if self.finished_ranges:
+            protobuf.write_uint32(out, 3, self.finished_ranges)
+        if self.lease:
+            protobuf.write_fixed64(out, 4, self.lease)
+        if self.cause:
+            protobuf.write_uint32(out, 5, self.cause)
+        if self.changes:
+            protobuf.write_uint64(out, 6, self.changes)
+        if len(self.start):
+            protobuf.write_blob(out, 7, self.start)
+        if len(self.end):
+            protobuf.write_blob(out, 8, self.end)
+        if self.request is not None:
+            protobuf.write_blob(out, 9, self.request.encode())
+        if len(self.response):
+            protobuf.write_blob(out, 10, self.response)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> KeyspaceDeletion:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return KeyspaceDeletion.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.KeyspaceDeletion, data, parts_max)
+        return KeyspaceDeletion.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> KeyspaceDeletion:
+        """Read the message that extends to the offset `end`."""
+        decoded = KeyspaceDeletion()
+        while reader.at < end:
+            tag = reader.tag()
+            if tag == 8:
+                decoded.index = reader.uint64()
+            elif tag == 18:
+                decoded.ranges.append(KeyspaceDeletedRange.read(reader, reader.enter()))
+            elif tag == 24:
+                decoded.finished_ranges = reader.uint32()
+            elif tag == 33:
+                decoded.lease = reader.fixed64()
+            elif tag == 40:
+                decoded.cause = reader.uint32()
+            elif tag == 48:
+                decoded.changes = reader.uint64()
+            elif tag == 58:
+                decoded.start = reader.blob()
+            elif tag == 66:
+                decoded.end = reader.blob()
+            elif tag == 74 and decoded.request is None:
+                decoded.request = RequestId.read(reader, reader.enter())
+            elif tag == 82:
+                decoded.response = reader.blob()
             else:
                 raise UnusualEncoding
         reader.leave(end)

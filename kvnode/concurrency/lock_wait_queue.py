@@ -8,7 +8,7 @@ Invariants:
 - The request that has waited longest proceeds first.
 - A strong read waits only for prepares at or below its read index, so later transactions cannot starve it. A
   read of several rows also waits for a later prepare if it saw a newer row, because the rows would otherwise
-  be inconsistent.
+  be inconsistent. Every read waits for a deletion in steps, whose keys are inconsistent until it ends.
 - Every check of locks is charged to the work queue. Once that has no room for them, further checks wait for a
   later iteration of the event loop (invariant 15). A transaction keeps its place during that wait, so no
   younger waiter overtakes it.
@@ -21,13 +21,14 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
+from kvcommon.key_text import quote_key
 from kvnode import limits
 from kvnode.concurrency.lock_claims import LockClaims, ShardQueue
 from kvnode.concurrency.wait_estimate import estimate_hold_time
 from kvnode.errors import DeadlineExpired, NoLeader, Overloaded
 from kvnode.observability.stages import ADMISSION, LOCK_WAIT, REPLY
 from kvnode.protocol.two_phase_commit.lock_queue import Waiter
-from kvnode.protocol.two_phase_commit.locks import Interval, Locks, wounded_by
+from kvnode.protocol.two_phase_commit.locks import Interval, Locks, deletion_of, wounded_by
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.timeouts import wait_for_change
 from kvnode.runtime.work_queue import WorkQueue
@@ -189,9 +190,7 @@ class LockWaitQueue:
             if self._loop.time() >= context.deadline:
                 raise DeadlineExpired(self._timeout_message(replica, blocking))
             await self._until_release(replica, context)
-            while (
-                blocking[-1] in replica.machine.transactions.prepared and self._loop.time() < context.deadline
-            ):
+            while blocking[-1] in replica.machine.transactions.locks and self._loop.time() < context.deadline:
                 await self._until_release(replica, context)
             await self._until_room(context)
             blocking = self._blocking(replica, keys, index)
@@ -223,7 +222,7 @@ class LockWaitQueue:
     @staticmethod
     def _prepared_up_to(replica: Replica, writers: Sequence[Txn], index: Index) -> tuple[Txn, ...]:
         transactions = replica.machine.transactions
-        return tuple(txn for txn in writers if transactions.prepared[txn].index <= index)
+        return tuple(txn for txn in writers if transactions.locked_since(txn) <= index)
 
     def _writers(self, replica: Replica, wanted: Locks) -> tuple[Txn, ...]:
         """Return the transactions with write locks on `wanted`."""
@@ -237,7 +236,7 @@ class LockWaitQueue:
         transactions = replica.machine.transactions
         if not transactions.locks:
             return None
-        return min((transactions.prepared[txn].index for txn in self._writers(replica, wanted)), default=None)
+        return min((transactions.locked_since(txn) for txn in self._writers(replica, wanted)), default=None)
 
     # ---- waiting -------------------------------------------------------------------------------------------
 
@@ -293,6 +292,8 @@ class LockWaitQueue:
         expired = f"shard {replica.shard}: the deadline expired"
         if not holders:
             return f"{expired} while older transactions were waiting for the requested keys"
+        if holders[0] == deletion_of(holders[0].id):
+            return f"{expired} while a large range of {quote_key(holders[0].id)} was being deleted"
         prepared = replica.machine.transactions.prepared.get(holders[0])
         anchor = f" (its anchor is shard {prepared.command.anchor})" if prepared else ""
         more = f" and {len(holders) - 1} more" if len(holders) > 1 else ""

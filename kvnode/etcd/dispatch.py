@@ -51,7 +51,7 @@ class KeyspaceOperations:
                 request = KeyspaceRequest.decode(request.encode())
                 assert request.lease_grant is not None
                 request.lease_grant.ID = self._rng.randrange(1, 1 << 63)
-            return KeyspaceWrite(services, context, request, writes)
+            return KeyspaceWrite(services, context, request, writes, self._large_reads)
         if request.range is not None or request.txn is not None or request.hash is not None:
             return ReadKeys(services, context, request, _is_linearizable(request), writes, self._large_reads)
         if request.lease_time_to_live is not None:

@@ -12,7 +12,14 @@ from typing import Final
 from librt.strings import BytesWriter
 
 from kvnode.codec import protobuf
-from kvnode.codec.messages import EtcdRangeResponse, EtcdResponseOp, EtcdTxnResponse, KeyspaceResponse
+from kvnode.codec.messages import (
+    EtcdDeleteRangeResponse,
+    EtcdKeyValue,
+    EtcdRangeResponse,
+    EtcdResponseOp,
+    EtcdTxnResponse,
+    KeyspaceResponse,
+)
 from kvnode.shard.keyspace.evaluate import size_of
 
 SLICE_SIZE_BYTES = 256 * 1024
@@ -29,9 +36,11 @@ class SlicedEncoder:
         self._slice_bytes = 0
 
     def run(self, response: KeyspaceResponse) -> Iterator[None]:
-        """Serialize the response to a range or to a transaction, and yield after each slice."""
+        """Serialize the response to a range, a delete or a transaction, and yield after each slice."""
         if response.range is not None:
             return self._field(KeyspaceResponse.RANGE_FIELD, self._range(response.range))
+        if response.delete_range is not None:
+            return self._field(KeyspaceResponse.DELETE_RANGE_FIELD, self._delete(response.delete_range))
         assert response.txn is not None
         return self._field(KeyspaceResponse.TXN_FIELD, self._txn(response.txn))
 
@@ -58,25 +67,40 @@ class SlicedEncoder:
 
     def _range(self, response: EtcdRangeResponse) -> Iterator[None]:
         self._add(EtcdRangeResponse(header=response.header).encode())
-        remaining = response.kvs
+        yield from self._keys(response.kvs, False)
+        self._add(EtcdRangeResponse(more=response.more, count=response.count).encode())
+
+    def _delete(self, response: EtcdDeleteRangeResponse) -> Iterator[None]:
+        self._add(EtcdDeleteRangeResponse(header=response.header, deleted=response.deleted).encode())
+        yield from self._keys(response.prev_kvs, True)
+
+    def _keys(self, remaining: list[EtcdKeyValue], are_deleted: bool) -> Iterator[None]:
         remaining.reverse()
         while remaining:
-            part = EtcdRangeResponse()
+            part: list[EtcdKeyValue] = []
             while remaining and self._slice_bytes < SLICE_SIZE_BYTES:
-                part.kvs.append(remaining.pop())
-                self._slice_bytes += size_of(part.kvs[-1])
-            self._add(part.encode())
+                part.append(remaining.pop())
+                self._slice_bytes += size_of(part[-1])
+            if are_deleted:
+                self._add(EtcdDeleteRangeResponse(prev_kvs=part).encode())
+            else:
+                self._add(EtcdRangeResponse(kvs=part).encode())
             if self._slice_bytes >= SLICE_SIZE_BYTES:
                 self._slice_bytes = 0
                 yield None
-        self._add(EtcdRangeResponse(more=response.more, count=response.count).encode())
 
     def _txn(self, response: EtcdTxnResponse) -> Iterator[None]:
         self._add(EtcdTxnResponse(header=response.header, succeeded=response.succeeded).encode())
         for result in response.responses:
             if result.response_range is not None:
                 content = self._field(EtcdResponseOp.RESPONSE_RANGE_FIELD, self._range(result.response_range))
-            else:
-                assert result.response_txn is not None, "a read has no other results"
+            elif result.response_delete_range is not None:
+                content = self._field(
+                    EtcdResponseOp.RESPONSE_DELETE_RANGE_FIELD, self._delete(result.response_delete_range)
+                )
+            elif result.response_txn is not None:
                 content = self._field(EtcdResponseOp.RESPONSE_TXN_FIELD, self._txn(result.response_txn))
+            else:
+                self._add(EtcdTxnResponse(responses=[result]).encode())
+                continue
             yield from self._field(EtcdTxnResponse.RESPONSES_FIELD, content)

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from kvapi.v1 import kv_pb2
+from kvcommon.keyspaces import prefix_of
 from kvnode import limits
 from kvnode.api.lease_handlers import LeaseHandlers
 from kvnode.codec.messages import (
@@ -25,6 +26,7 @@ from kvnode.errors import KeyspaceError
 from kvnode.etcd.calls import embed
 from kvnode.etcd.operations import header_of, keyspace_of
 from kvnode.etcd.watcher import KeyspaceWatcher, filter_of
+from kvnode.protocol.two_phase_commit.locks import deletion_of
 from kvnode.routing.router import Router
 from kvnode.runtime.request_context import LongWait, RequestContext
 from kvnode.runtime.response_memory import no_room
@@ -89,6 +91,8 @@ class Handlers:
         asked = request.lease_time_to_live
         assert asked is not None
         await self._catch_up(replica, context)
+        if asked.keys:
+            await self._until_deleted(replica, prefix_of(request.keyspace), context)
         keyspace = keyspace_of(replica, request)
         expiry = replica.machine.expiry
         header = header_of(replica, keyspace, request.member)
@@ -105,6 +109,12 @@ class Handlers:
                 )
         return KeyspaceResponse(lease_time_to_live=response).encode()
 
+    async def _until_deleted(self, replica: Replica, prefix: bytes, context: RequestContext) -> None:
+        """Wait while the keyspace has an unfinished deletion (invariant 36)."""
+        if deletion_of(prefix) in replica.machine.transactions.locks:
+            await self.router.local.locks.until_readable(replica, prefix, 0, context)
+        self.router.local.check_hosted(replica)
+
     async def _keys_of(
         self, replica: Replica, keyspace: Keyspace, lease: int, prefixes: list[bytes], context: RequestContext
     ) -> list[bytes]:
@@ -112,7 +122,7 @@ class Handlers:
         start: bytes | None = keyspace.prefix
         while start is not None:
             await self.work_queue.reserve(context.user, "leases", LISTED_PER_TURN)
-            self.router.local.check_hosted(replica)
+            await self._until_deleted(replica, keyspace.prefix, context)
             check_lease_keys(replica.machine.expiry, lease, prefixes)
             start = _add_keys(keys, replica.machine.expiry.keys_of(lease, start), keyspace)
             if len(keys) > limits.KEYSPACE_LEASE_KEYS_LISTED_MAX:
@@ -211,7 +221,9 @@ class Handlers:
                     context.user, "changes", partial(self._read, watcher, context.long_wait)
                 )
             response.header.revision = revision
-            if events or loop.time() >= until or not (waits or watcher.has_backlog):
+            # The next request would begin a large revision again.
+            is_late = loop.time() >= (context.deadline if watcher.is_within_revision else until)
+            if events or is_late or not (waits or watcher.has_backlog):
                 return events
             if watcher.is_readable:
                 await asyncio.sleep(0)

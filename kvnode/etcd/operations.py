@@ -15,18 +15,20 @@ from typing import Any, Final
 from kvcommon.keyspaces import prefix_of
 from kvcommon.lease_ids import OWNER_MAX
 from kvnode import limits
-from kvnode.codec.messages import Command, EtcdResponseHeader, KeyspaceRequest, RequestId
+from kvnode.codec.messages import Command, EtcdResponseHeader, KeyspaceRequest, KeyspaceResponse, RequestId
 from kvnode.codec.protobuf import UNLIMITED, Reader
-from kvnode.errors import KeyspaceError, KvnodeError, SessionExpired
+from kvnode.errors import KeyspaceError, KvnodeError, OutcomeUnknown, SessionExpired
 from kvnode.etcd import encoding
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
-from kvnode.routing.operation import AtLeader, Operation, Services
-from kvnode.routing.planner import Read
+from kvnode.routing.operation import LAST_ATTEMPT, AtLeader, Operation, Services
+from kvnode.routing.planner import Read, WaitForWriter
 from kvnode.routing.reads import ShardRead
+from kvnode.routing.retries import Retries
 from kvnode.routing.writes import StrongWrite, reused_request_id
 from kvnode.runtime.request_context import RequestContext
+from kvnode.shard.apply_result import Unfinished
 from kvnode.shard.client_sessions import TxnResult
-from kvnode.shard.keyspace import commands
+from kvnode.shard.keyspace import commands, deletion
 from kvnode.shard.keyspace.evaluate import Evaluation
 from kvnode.shard.keyspace.history import ACTIVE, FOLLOWING, Keyspace
 from kvnode.shard.replica import Replica
@@ -123,7 +125,12 @@ class KeyspaceWrite(StrongWrite):
     """A request that becomes a log entry."""
 
     def __init__(
-        self, services: Services, context: RequestContext, request: KeyspaceRequest, writes: NodeWrites
+        self,
+        services: Services,
+        context: RequestContext,
+        request: KeyspaceRequest,
+        writes: NodeWrites,
+        large_reads: LargeReads,
     ) -> None:
         request.shard = shard_of(services, request)
         super().__init__(services, context, METHOD, request, request.shard, request.request)
@@ -133,6 +140,17 @@ class KeyspaceWrite(StrongWrite):
         if request.request is None:
             self._own_id = request.request = writes.begin(request.owner)
             self.is_repeatable = self.is_patient = True
+        self._large_reads = large_reads
+        self._has_begun = False
+        # The first node with a replica adds them, because a forwarded response has a size limit.
+        self._adds_deleted_keys = (
+            request.put is None
+            and not request.omits_deleted_keys
+            and request.shard in services.local.replicas
+            and deletion.asks_for_deleted_keys(request)
+        )
+        if self._adds_deleted_keys:
+            request.omits_deleted_keys = True
 
     def locks_in(self, replica: Replica) -> Locks:
         """Return the locks on everything that the request may touch. The state machine checks them again."""
@@ -147,7 +165,11 @@ class KeyspaceWrite(StrongWrite):
         if type(result) is Locked:
             self.advance()
         elif isinstance(result, TxnResult):
-            self.finish(result.response)
+            self._respond(result.response)
+        elif type(result) is Unfinished:
+            # The write waits for the deletion's lock like any other, and then gets its result as a retry.
+            self._on_begun()
+            self.advance()
         else:
             raise reused_request_id()
 
@@ -155,7 +177,41 @@ class KeyspaceWrite(StrongWrite):
         """Respond with the leader's response."""
         if self._own_id is not None:
             self._writes.on_forwarded(self._write, response, self.services.driver.time())
+        self._respond(response)
+
+    def _on_begun(self) -> None:
+        """Record that the write takes effect, so that no later error is definite (invariant 12)."""
+        self._has_begun = True
+        self.retries = Retries(self.deadline - LAST_ATTEMPT, True)
+        self.retries.is_in_doubt = True
+
+    def _respond(self, response: bytes) -> None:
+        request = self._write
+        if self._adds_deleted_keys and deletion.lacks_deleted_keys(
+            request, KeyspaceResponse.decode(response)
+        ):
+            self._on_begun()
+            read = ReadDeletedKeys(
+                self.services, self.context, request, self._writes, self._large_reads, response
+            )
+            self.run(read, self._on_deleted_keys)
+        else:
+            self.finish(response)
+
+    def _on_deleted_keys(self, response: bytes) -> None:
+        if self.context.hops and len(response) > limits.forwarded_response_size_bytes_max():
+            raise KeyspaceError(
+                f"its {len(response)} bytes are too many for a node without a replica of the keyspace",
+                kind="too_much_work",
+            )
         self.finish(response)
+
+    def final_error(self, error: KvnodeError) -> KvnodeError:
+        """Return the error for the client, which is not definite once a deletion in steps has begun."""
+        if self._has_begun and error.definite:
+            message = f"the delete takes effect, but its response is missing: {error.message}"
+            return OutcomeUnknown(message) if error.transient else OutcomeUnknown(message, executed="true")
+        return super().final_error(error)
 
     def fail(self, error: KvnodeError) -> None:
         """End the write with the error, unless its id was too old and no attempt has taken effect."""
@@ -242,10 +298,19 @@ class ReadKeys(KeyspaceRead):
 
     def serve(self, replica: Replica) -> None:
         """Pin the current revision, and read the first slice."""
-        self._run = _Run(replica, keyspace_of(replica, self.request), self.request)
-        self._run.evaluation.pauses_before_scans = self.services.prefetcher.is_cold
+        keyspace = keyspace_of(replica, self.request)
+        if deletion.conflicts_with(keyspace, self.request):  # The planner lets a serializable read pass.
+            self.wait_for_writer(WaitForWriter(replica, keyspace.prefix, 0))
+            return
+        evaluation = Evaluation(replica.machine, replica.machine.expiry, keyspace, self.request, False)
+        evaluation.pauses_before_scans = self.services.prefetcher.is_cold
+        self._run = _Run(replica, keyspace, evaluation, self.slices_of(evaluation))
         if self._read_slice(self._run):
             self._large_reads.add(self)
+
+    def slices_of(self, evaluation: Evaluation) -> Iterator[None]:
+        """Start the evaluation."""
+        return evaluation.run()
 
     def take_turn(self) -> None:
         """Read the next slice."""
@@ -266,7 +331,7 @@ class ReadKeys(KeyspaceRead):
         is_hosted = self.services.local.replicas.get(replica.shard) is replica and not replica.installing
         info = run.keyspace.info
         is_lost = is_replaced or not is_hosted or info.state != run.state or run.is_overtaken
-        if is_lost and run.encoder is None:
+        if run.encoder is None and (is_lost or deletion.conflicts_with(run.keyspace, self.request)):
             self.advance()  # The rows or the history that the read depends on are gone, so it starts again.
             return
         self._run = run
@@ -317,15 +382,41 @@ class ReadKeys(KeyspaceRead):
         self._large_reads.release(self)
 
 
+class ReadDeletedKeys(ReadKeys):
+    """Adds `prev_kvs` to the response of a deletion in steps, which would be too large to store."""
+
+    def __init__(
+        self,
+        services: Services,
+        context: RequestContext,
+        request: KeyspaceRequest,
+        writes: NodeWrites,
+        large_reads: LargeReads,
+        response: bytes,
+    ) -> None:
+        super().__init__(services, context, request, True, writes, large_reads)
+        self._response = response
+
+    def slices_of(self, evaluation: Evaluation) -> Iterator[None]:
+        """Start to read the history."""
+        return evaluation.add_deleted_keys(KeyspaceResponse.decode(self._response))
+
+    def forward_to(self, node: NodeName) -> None:
+        """Fail, because this node's replica cannot serve reads any more."""
+        raise OutcomeUnknown("the delete was executed, but this node cannot read the deleted keys")
+
+
 class _Run:
     """One attempt of `ReadKeys` on one replica."""
 
-    def __init__(self, replica: Replica, keyspace: Keyspace, request: KeyspaceRequest) -> None:
+    def __init__(
+        self, replica: Replica, keyspace: Keyspace, evaluation: Evaluation, slices: Iterator[None]
+    ) -> None:
         self.replica = replica
         self.keyspace = keyspace
         self.state = keyspace.info.state
-        self.evaluation = Evaluation(replica.machine, replica.machine.expiry, keyspace, request, False)
-        self.slices: Iterator[None] = self.evaluation.run()
+        self.evaluation = evaluation
+        self.slices = slices
         self.encoder: encoding.SlicedEncoder | None = None
         """It is set once all rows are read. The remaining slices then serialize the response."""
 

@@ -410,13 +410,12 @@ class WatchStream:
         revision = self._complete(watch)
         assert batch.changes[-1].kv is not None
         watch.sent = batch.changes[-1].kv.mod_revision
-        self._manager.events_sent += len(batch.changes)
+        self._manager.events_sent += batch.earlier_count + len(batch.changes)
         if watch.may_fragment and len(batch.data()) > FRAGMENT_SIZE_BYTES:
             parts = list(_fragments(batch))
-            for part in parts:
+            for number, part in enumerate(parts, 1):
                 self._reply(
-                    revision,
-                    EtcdWatchResponse(watch_id=watch.id, fragment=part is not parts[-1], events=part),
+                    revision, EtcdWatchResponse(watch_id=watch.id, fragment=number < len(parts)), part
                 )
         else:
             self._reply(revision, EtcdWatchResponse(watch_id=watch.id), batch.data())
@@ -449,18 +448,28 @@ class WatchStream:
         self._replies.append(response.encode() + events)
 
 
-def _fragments(batch: Changes) -> Iterator[list[EtcdEvent]]:
+def _fragments(batch: Changes) -> Iterator[bytes]:
+    """Yield the serialized events in fragments. The parts of a large revision are split only if necessary."""
+    for data in batch.earlier:
+        if len(data) < FRAGMENT_SIZE_BYTES:
+            yield data
+        else:
+            yield from _split(EtcdWatchResponse.decode(data).events)
+    yield from _split(batch.changes)
+
+
+def _split(events: list[EtcdEvent]) -> Iterator[bytes]:
     part: list[EtcdEvent] = []
     size_bytes = 0
-    for event in batch.changes:
+    for event in events:
         event_size_bytes = len(event.encode())
         if part and size_bytes + event_size_bytes >= FRAGMENT_SIZE_BYTES:
-            yield part
+            yield EtcdWatchResponse(events=part).encode()
             part = []
             size_bytes = 0
         part.append(event)
         size_bytes += event_size_bytes
-    yield part
+    yield EtcdWatchResponse(events=part).encode()
 
 
 def _rpc_error_text(error: KvnodeError) -> str:

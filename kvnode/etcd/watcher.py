@@ -5,6 +5,9 @@ reads the shard's event buffer while that reaches back far enough, and otherwise
 
 Invariant 33: a watcher returns every matching change up to its `revision` exactly once and in order, and
 never splits a revision.
+
+A revision may have any number of changes (invariant 36). The watcher waits until such a revision is complete,
+reads it in parts, and returns the parts together.
 """
 
 from __future__ import annotations
@@ -14,8 +17,9 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvcommon.keyspaces import prefix_of
+from kvnode import limits
 from kvnode.codec.messages import EtcdEvent, EtcdWatchResponse, KeyspaceChanges
-from kvnode.errors import KeyspaceError, KvnodeError
+from kvnode.errors import KeyspaceError, KvnodeError, Overloaded
 from kvnode.shard.event_buffer import ORDINAL_MAX, Position, position_after
 from kvnode.shard.keyspace.commands import DELETE_EVENT
 from kvnode.shard.keyspace.history import Keyspace
@@ -50,13 +54,47 @@ class Changes:
         self.revision = 0
         """The revision up to which the events are complete."""
         self.position: Position = NO_POSITION
+        self.is_partial = False
+        """True if the events are only a part of the next revision."""
+        self.ordinal = 0
+        """For such a part of the history, the place at which the next part starts."""
+        self.earlier: list[bytes] = []
+        """The serialized parts of a large revision that precede `changes`."""
+        self.earlier_count = 0
         self._data = b""
 
     def data(self) -> bytes:
         """Return the events as a serialized `EtcdWatchResponse`, to which other fields can be prepended."""
         if not len(self._data):
-            self._data = EtcdWatchResponse(events=self.changes).encode()
+            self._data = b"".join([*self.earlier, EtcdWatchResponse(events=self.changes).encode()])
         return self._data
+
+
+class _Parts:
+    """The events that a watcher has read of a large revision."""
+
+    def __init__(self, is_buffered: bool) -> None:
+        self.is_buffered = is_buffered
+        """True if they come from the event buffer, and False if they come from the history."""
+        self.ordinal = 0
+        """The place in the history at which the next part starts."""
+        self.size_bytes = 0
+        self._data: list[bytes] = []
+        self._count = 0
+        self._last: list[EtcdEvent] = []
+
+    def add(self, part: Changes) -> None:
+        if part.changes:
+            self._data.append(part.data())
+            self._count += len(part.changes)
+            self._last = part.changes
+            self.size_bytes += len(part.data())
+
+    def joined(self) -> Changes:
+        batch = Changes(self._last)
+        batch.earlier = self._data[:-1]
+        batch.earlier_count = self._count - len(self._last)
+        return batch
 
 
 class KeyspaceWatcher:
@@ -86,10 +124,11 @@ class KeyspaceWatcher:
         self._revision = max(0, start_revision - 1)
         self._position: Position = NO_POSITION
         """The place in the event buffer that corresponds to `_revision`, if it is known."""
+        self._parts: _Parts | None = None
         self._group = watchers.join(self, watch_filter, user)
         if start_revision < self.compacted:
             self._error = keyspace.compacted_error(start_revision)
-        elif self._revision >= keyspace.info.revision:
+        elif self._revision >= keyspace.info.revision and not self._awaits_deletion(keyspace):
             self._group.synced[self] = None
 
     @property
@@ -122,8 +161,13 @@ class KeyspaceWatcher:
     def is_readable(self) -> bool:
         """True if `read` has work to do."""
         watchers = self._watchers
-        is_idle = self in self._group.synced or self in watchers.paused or watchers.is_waiting_for_disk(self)
-        return self._error is not None or not is_idle
+        is_idle = self in self._group.synced or self in watchers.paused or self in watchers.held
+        return self._error is not None or not (is_idle or watchers.is_waiting_for_disk(self))
+
+    @property
+    def is_within_revision(self) -> bool:
+        """True if the watcher has read a part of a large revision."""
+        return self._parts is not None
 
     @property
     def has_backlog(self) -> bool:
@@ -145,23 +189,68 @@ class KeyspaceWatcher:
         if self._replica.installing:  # The rows are not one consistent state meanwhile.
             self._watchers.paused[self] = None
             return None
-        if self._position != NO_POSITION and self._watchers.events.reaches(self._position):
+        if self._awaits_deletion(keyspace):
+            self._watchers.held[self] = None
+            return None
+        is_buffered = self._may_read_buffer(keyspace)
+        if self._parts is not None and self._parts.is_buffered != is_buffered:
+            self._drop_parts()
+        ordinal = 0 if self._parts is None else self._parts.ordinal
+        if is_buffered:
             cache: dict[Any, Any] = self._watchers.batch_cache
             key = (self._group, self._position)
             if key not in cache:
                 cache[key] = self._read_buffer(keyspace, budget)
             batch: Changes = cache[key]
         elif self._watchers.waits_for_disk(
-            self, keyspace.history_span(self._revision + 1, _HISTORY_WORK), budget
+            self, keyspace.history_span(self._revision + 1, _HISTORY_WORK, ordinal), budget
         ):
             return None
         else:
-            batch = self._read_history(keyspace, budget)
-        self._revision = max(self._revision, batch.revision)
+            batch = self._read_history(keyspace, ordinal, budget)
         self._position = batch.position
-        if self._revision >= keyspace.info.revision or self._position >= self._group.last:
+        if batch.is_partial:
+            self._hold(keyspace, batch, is_buffered)
+            return None
+        self._revision = max(self._revision, batch.revision)
+        is_synced = self._revision >= keyspace.info.revision or self._position >= self._group.last
+        if is_synced and not self._awaits_deletion(keyspace):
             self._group.synced[self] = None
+        if self._parts is not None:
+            parts = self._parts
+            self._drop_parts()
+            parts.add(batch)
+            batch = parts.joined()
         return batch if batch.changes else None
+
+    def _awaits_deletion(self, keyspace: Keyspace) -> bool:
+        """Return True if the next revision is unfinished. A synced watcher would miss its earlier steps."""
+        return keyspace.deletion is not None and self._revision == keyspace.info.revision
+
+    def _may_read_buffer(self, keyspace: Keyspace) -> bool:
+        """Return True if the buffer has the next events, and no revision of several entries follows them."""
+        stepped = keyspace.stepped[0] if keyspace.deletion is None else keyspace.info.revision + 1
+        has_position = self._position != NO_POSITION and self._watchers.events.reaches(self._position)
+        return has_position and self._revision + 1 >= stepped
+
+    def _hold(self, keyspace: Keyspace, part: Changes, is_buffered: bool) -> None:
+        """Keep a part of a large revision. All watchers of the replica share a limit on that memory."""
+        parts = self._parts = self._parts or _Parts(is_buffered)
+        before = parts.size_bytes
+        parts.add(part)
+        parts.ordinal = part.ordinal
+        self._watchers.partial_bytes += parts.size_bytes - before
+        size_max = limits.KEYSPACE_RESPONSES_SIZE_BYTES_MAX
+        if parts.size_bytes > size_max:  # No attempt could succeed, so the client must list the keys again.
+            self.compacted = self._revision + 2
+            raise keyspace.compacted_error(self._revision + 1)
+        if self._watchers.partial_bytes > size_max:
+            raise Overloaded(f"the watches of a large revision hold more than {size_max} bytes; try again")
+
+    def _drop_parts(self) -> None:
+        if self._parts is not None:
+            self._watchers.partial_bytes -= self._parts.size_bytes
+            self._parts = None
 
     def _current_keyspace(self) -> Keyspace:
         replica = self._replica
@@ -187,6 +276,7 @@ class KeyspaceWatcher:
                 break
             if at - first >= EXAMINED_PER_BATCH_MAX and position & ORDINAL_MAX == 1:
                 batch.position = events.positions[at - 1]
+                batch.is_partial = position <= position_after(keyspace.stepped[1])
                 return batch
             budget.left_us -= SKIP_US
             if not self._filter.has(events.keys[at]):
@@ -206,7 +296,7 @@ class KeyspaceWatcher:
         batch.position = position_after(self._watchers.applied)
         return batch
 
-    def _read_history(self, keyspace: Keyspace, budget: Budget) -> Changes:
+    def _read_history(self, keyspace: Keyspace, ordinal: int, budget: Budget) -> Changes:
         info = keyspace.info
         batch = Changes([])
         batch.revision = self._revision
@@ -218,14 +308,23 @@ class KeyspaceWatcher:
             and examined < EXAMINED_PER_BATCH_MAX
             and not is_full(len(batch.changes), batch.size_bytes)
         ):
-            batch.revision += 1
-            ordinal = 0
-            while (change := keyspace.change(batch.revision, ordinal)) is not None:
+            revision = batch.revision + 1
+            count = len(batch.changes)
+            while (change := keyspace.change(revision, ordinal)) is not None:
+                if examined >= EXAMINED_PER_BATCH_MAX:
+                    batch.is_partial = batch.revision == self._revision
+                    batch.ordinal = ordinal
+                    if not batch.is_partial:  # The revision starts a batch of its own.
+                        del batch.changes[count:]
+                    budget.left_us -= VISIT_US * examined
+                    return batch
                 ordinal += 1
                 examined += 1 + (change.size_bytes >> 14)
                 if self._filter.has(change.key):
                     self._add(batch, keyspace, change.key, change.new(), change.old())
             examined += 1
+            batch.revision = revision
+            ordinal = 0
         budget.left_us -= VISIT_US * examined
         return batch
 
@@ -241,4 +340,5 @@ class KeyspaceWatcher:
 
     def close(self) -> None:
         """Leave the watcher group."""
+        self._drop_parts()
         self._watchers.leave(self, self._group)

@@ -49,7 +49,7 @@ class RelayedCall(Call):
     def send_response(self, response: bytes, trailers: Trailers) -> None:
         """Add the response to the stream's next message."""
         # A message above the transport's limit would break the stream for all calls.
-        size_max = limits.PEER_MESSAGE_SIZE_BYTES_MAX - 2 * limits.RELAY_MESSAGE_SIZE_BYTES
+        size_max = limits.forwarded_response_size_bytes_max()
         if self.is_read and len(response) > size_max:
             problem = f"the response has {len(response)} bytes, but at most {size_max} can be forwarded"
             self.send_error(InvalidRequest("limit", f"{problem}; read fewer keys, or omit `text`"), trailers)

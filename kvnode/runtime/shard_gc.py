@@ -1,11 +1,14 @@
 """Schedules the garbage collection of tombstones, watermarks, history and responses in the shards led here.
 
 `kvnode.shard.gc` decides what can be collected. This module decides when, and which followers count as live.
+It also proposes the steps of the keyspaces' unfinished deletions.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 from kvapi.v1.message_pb2 import NODE_STATE_FAILED
 from kvnode import limits
@@ -16,6 +19,22 @@ from kvnode.runtime.lifecycle import TICKS_PER_SECOND, Subsystem
 from kvnode.runtime.space import Space
 from kvnode.shard.replica import Replica
 from kvnode.types import Shard
+
+
+class _StepWaiter:
+    """The `Waiter` of the steps of deletions. After an error, the next tick tries again."""
+
+    def __init__(self, on_applied: Callable[[], None]) -> None:
+        self._on_applied = on_applied
+
+    def done(self) -> bool:
+        return False
+
+    def set_result(self, _: object, /) -> None:
+        self._on_applied()
+
+    def set_exception(self, _: object, /) -> None:
+        pass
 
 
 class ShardGc(Subsystem):
@@ -40,6 +59,9 @@ class ShardGc(Subsystem):
         is_due = self._ticks % TICKS_PER_SECOND == 0 or space.wants_gc
         count_max = space.rows_per_shard_max(limits.GC_TOMBSTONES_MAX)
         for shard, replica in driver.replicas.items():
+            if replica.is_leader and replica.machine.keyspaces.by_name:
+                self._continue_deletions(shard)
+        for shard, replica in driver.replicas.items():
             if is_due and replica.is_leader and space.has_too_many_responses(replica):
                 replica.discard_responses()
                 driver.wake(shard)
@@ -56,6 +78,15 @@ class ShardGc(Subsystem):
                 with suppress(CorruptRow):  # Skip the shard until it is repaired.
                     replica.maybe_collect(live, count_max, waits_for_pending=not space.is_full_of_tombstones)
                 driver.wake(shard)
+
+    def _continue_deletions(self, shard: Shard) -> None:
+        """Propose the next steps. Each step that is applied calls this again, without waiting for a tick."""
+        driver = self._driver
+        replica = driver.replicas.get(shard)
+        if replica is None or driver.out_of_space or self._space.is_flush_behind():
+            return
+        if replica.maybe_continue_deletions(_StepWaiter(partial(self._continue_deletions, shard))):
+            driver.wake(shard)
 
     def _collect_history(self, replica: Replica, count_max: int, is_due: bool) -> None:
         """Collect once a second, and on every tick for as long as something is left."""

@@ -36,6 +36,12 @@ class Expired(NamedTuple):
     """The `ExpireCommand.resume_at` for the next entry."""
 
 
+class Unfinished(NamedTuple):
+    """The result of a request that has begun a deletion in steps. A retry gets the response afterwards."""
+
+    keyspace: str
+
+
 class Granted(NamedTuple):
     """The result of granting a lease."""
 
@@ -65,6 +71,7 @@ ApplyResult = (
     | Vote
     | AlreadyResolved
     | Locked
+    | Unfinished
     | Decision
     | Granted
     | Expired

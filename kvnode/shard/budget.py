@@ -21,6 +21,8 @@ _PAGE_SIZE_BYTES: Final = 4096
 _ROW_SIZE_BYTES: Final = 64
 DELETES_WITHOUT_SPACE: Final = 16
 """An entry may always delete this many keys, so that a full store can be emptied."""
+SMALL_RESPONSE_SIZE_BYTES: Final = 1024
+"""A response of up to this size is stored for retries however little space is left."""
 
 
 def read_cost(key: bytes, size_bytes: int) -> int:

@@ -17,6 +17,7 @@ from kvnode import limits
 from kvnode.errors import LeaseEnded
 from kvnode.invariant import invariant
 from kvnode.protocol.lease_clock import expiry
+from kvnode.protocol.two_phase_commit.locks import revision_lock_of
 from kvnode.shard.budget import (
     DELETES_WITHOUT_SPACE,
     Budget,
@@ -58,6 +59,8 @@ class Due:
     ) -> None:
         self.keys: list[tuple[bytes, Version, int]] = []
         """Each key with its version and its `EventCause`."""
+        self.large_leases: list[int] = []
+        """The ended leases of keyspaces whose keys are too many for one entry."""
         self.space_bytes = 0
         self.skipped_work = 0
         """The work on keys that must stay. It is limited separately, so that it does not block other keys."""
@@ -88,8 +91,7 @@ class Due:
 
     def add(self, key: bytes, cause: int) -> bool:
         """Add a key. Return False if it is locked, and must therefore stay."""
-        if self._is_locked(key):
-            self._skip(read_cost(key, 0))
+        if self.is_locked(key):
             return False
         old = self._version(key)
         invariant(old is not None and old.value is not None, "an expiring key does not exist")
@@ -104,11 +106,15 @@ class Due:
         self._meter.total += work
         self._budget.reserve(-work)
 
-    def add_at_once(self, keys: Iterator[bytes], cause: int) -> bool:
-        """Add as many keys as one write may delete, or none if one of them is locked.
+    def is_locked(self, key: bytes) -> bool:
+        """Return True if the key must stay."""
+        is_locked = self._is_locked(key)
+        if is_locked:
+            self._skip(read_cost(key, 0))
+        return is_locked
 
-        Return True if all keys were added.
-        """
+    def add_at_once(self, lease: int, keys: Iterator[bytes], cause: int) -> bool:
+        """Add all keys of a lease and return True, or add none if one is locked or if they are too many."""
         listed: list[bytes] = []
         work = 0
         for key in keys:
@@ -117,14 +123,23 @@ class Due:
                 self._skip(work)
                 return False
             listed.append(key)
-            if work > limits.ENTRY_WORK_MAX:
+            if work > limits.KEYSPACE_DELETE_WORK_MAX:
                 break
-        least = self._budget.left - limits.ENTRY_WORK_MAX
+        first = len(self.keys)
+        space_bytes = self.space_bytes
+        left = self._budget.left
         for count, key in enumerate(listed):
-            if self._budget.left < least or self._is_out_of_space(count):
-                return False
+            if left - self._budget.left > limits.KEYSPACE_DELETE_WORK_MAX or self._is_out_of_space(count):
+                break
             self.add(key, cause)
-        return work <= limits.ENTRY_WORK_MAX
+        if len(self.keys) - first == len(listed) and work <= limits.KEYSPACE_DELETE_WORK_MAX:
+            return True
+        del self.keys[first:]
+        self.space_bytes = space_bytes
+        self._budget.reserve(self._budget.left - left)
+        self._skip(limits.KEYSPACE_DELETE_WORK_MAX)
+        self.large_leases.append(lease)
+        return False
 
 
 class Expiry:
@@ -300,16 +315,32 @@ class Expiry:
 
     def _drain(self, lease: int, due: Due) -> None:
         cause = self.leases.ending.get(lease, REVOKED)
-        if lease in self.names.by_lease:  # etcd's clients expect one revision.
-            if due.add_at_once(self.keys_of(lease), cause):
-                self.leases.forget(lease)
-                self.names.remove(lease)
-            return
+        name = self.names.by_lease.get(lease)
+        if name is not None:
+            prefix = revision_lock_of(name)
+            if due.is_locked(prefix):
+                return
+            # etcd's clients expect one revision. Native writes may also attach keys outside the keyspace.
+            if next(self.keys_of(lease, prefix + b"\0"), b"").startswith(prefix):
+                if due.add_at_once(lease, self.keys_of(lease), cause):
+                    self._forget(lease)
+                return
         is_empty = True
         for key in self.keys_of(lease):
             if due.is_full or due.has_skipped_too_much:
                 return
             is_empty = due.add(key, cause) and is_empty
         if is_empty:
-            self.leases.forget(lease)
+            self._forget(lease)
+
+    def maybe_forget(self, lease: int) -> None:
+        """Forget an ended lease, and free its name, if it has no keys left."""
+        if lease in self.leases.ending and next(self.keys_of(lease), None) is None:
+            self._forget(lease)
+
+    def _forget(self, lease: int) -> None:
+        self.leases.forget(lease)
+        if lease in self.names.by_lease:
+            self.names.remove(lease)
+        else:
             self.grants.discard(lease)

@@ -54,7 +54,10 @@ def due(
             [holder.own_floor(machine.applied), machine.blocked_writes.floor(machine.applied), *floors]
         )
         if not waits_for_pending:
-            up_to = min([machine.blocked_writes.floor(machine.applied), *(p.applied for p in followers)])
+            # A deletion in steps blocks writes until its end, and needs the tombstones' space before then.
+            is_deleting = any(each.deletion is not None for each in machine.keyspaces.by_name.values())
+            floor = machine.applied if is_deleting else machine.blocked_writes.floor(machine.applied)
+            up_to = min([floor, *(p.applied for p in followers)])
         horizon = machine.oldest_tombstones(count_max, up_to)
         if horizon:
             commands.append(replication_pb2.Command(collect=replication_pb2.CollectCommand(horizon=horizon)))

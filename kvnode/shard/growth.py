@@ -33,6 +33,7 @@ COMMANDS: Final[dict[str, Growth | None]] = {
     "expire": ESSENTIAL,
     "collect": ESSENTIAL,
     "keyspace_collect": ESSENTIAL,
+    "keyspace_step": ESSENTIAL,
     "term_start": ESSENTIAL,
     "configure": ESSENTIAL,
     "cluster": ESSENTIAL,

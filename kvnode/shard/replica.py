@@ -17,6 +17,7 @@ from kvnode.codec.messages import (
     CollectCommand,
     Command,
     KeyspaceCollectCommand,
+    KeyspaceStepCommand,
     SequenceCommand,
     ShardAppend,
     ShardAppendResult,
@@ -149,6 +150,7 @@ class Replica:
         self.lease_clock = LeaseClock()
         self._led_term: Term = 0
         self._history_collected_at: Index = 0
+        self._deletions_continued_at: Index = 0
         self._all_applied: tuple[Term, Seconds] = (0, 0.0)
         """The term and time at which this replica, as leader, had last applied every committed entry."""
         self._pending_rows = PendingWriteRows()
@@ -533,6 +535,25 @@ class Replica:
             self._history_collected_at = leader.propose(self.raft, commands) + len(commands) - 1
         return bool(commands)
 
+    def maybe_continue_deletions(self, waiter: object) -> bool:
+        """On the leader, propose the next step of each unfinished deletion, unless steps are in flight.
+
+        Return True if there are new proposals. `waiter` receives the result of each.
+        """
+        if not self.takes_proposals or self.applied < self._deletions_continued_at:
+            return False
+        proposals: list[tuple[object, bytes]] = []
+        for name, keyspace in self.machine.keyspaces.by_name.items():
+            if keyspace.deletion is not None:
+                step = KeyspaceStepCommand(keyspace=name)
+                command = Command(hlc=self.clock(), keyspace_step=step, age_ms=self.lease_time_ms())
+                command.space_allowance = self.space_allowance
+                proposals.append((waiter, command.encode()))
+        if proposals:
+            self.propose(proposals)
+            self._deletions_continued_at = self.raft.log.last_index
+        return bool(proposals)
+
     def ready(self, now: Seconds) -> Ready:
         """Apply committed entries, and return all work that has become due since the last call."""
         raft = self.raft
@@ -627,7 +648,7 @@ class Replica:
         led_term = self.raft.term if self.is_leader else 0
         if led_term != self._led_term:
             self._led_term = led_term
-            self._history_collected_at = 0
+            self._history_collected_at = self._deletions_continued_at = 0
             self._sequencer.stop()
             if led_term:
                 self._fail_proposals(lambda index, proposal: self.raft.log.term(index) != proposal.term)

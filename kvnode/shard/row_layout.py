@@ -16,6 +16,7 @@
 | y + lease (8 bytes) | the id of the request whose `new_lease` it is (`leases.py`) |
 | z + name | the id and TTL of a lease that has a name (`leases.py`) |
 | j + name | the state of a keyspace (`keyspace/history.py`) |
+| r + name | the unfinished deletion of a keyspace (`keyspace/deletion.py`) |
 | u + name + } + revision (8 bytes) + ordinal (8 bytes) | a change in the history of a keyspace |
 | o | the offset of sequential keys, if it is not 0 (`sequences.py`) |
 | a | the shard's lease time and expiry counters |
@@ -27,7 +28,7 @@
 | g | the cluster map, in shard 0 only |
 | l + ... | a pending eventual write, which is local to this replica and not replicated |
 
-The rows p, e, c, q, j, a, b, m and n are written only when the table is frozen for a flush.
+The rows p, e, c, q, j, r, a, b, m and n are written only when the table is frozen for a flush.
 """
 
 from __future__ import annotations
@@ -47,6 +48,7 @@ CLIENT: Final = b"c"
 HORIZONS: Final = b"n"
 HISTORY: Final = b"h"
 KEYSPACE: Final = b"j"
+DELETION: Final = b"r"
 CHANGE: Final = b"u"
 ALLOWANCE: Final = b"b"
 _AFTER_DATA: Final = b"e"

@@ -28,6 +28,7 @@ def depends_on_state(command: Command) -> bool:
         or command.revoke is not None
         or command.collect is not None
         or command.keyspace_collect is not None
+        or command.keyspace_step is not None
         or (command.keyspace is not None and command.keyspace.lease_revoke is not None)
     )
 
@@ -47,6 +48,8 @@ def rows_of(machine: StateMachine, command: Command) -> RowSet:
     if (deletion := command.delete_prefix) is not None:
         start = max(deletion.prefix, deletion.start)
         return [data_span(start, prefix_interval(deletion.prefix).end, deletion.limit, limits.STEP_WORK_MAX)]
+    if command.keyspace_step is not None:
+        return _rows_of_step(machine, command.keyspace_step.keyspace)
     if command.decide is not None:
         return _rows_of_commit(machine, command.decide.transaction)
     if command.resolve is not None:
@@ -105,6 +108,19 @@ def _rows_of_keyspace_write(machine: StateMachine, request: KeyspaceRequest) -> 
     return rows
 
 
+def _rows_of_step(machine: StateMachine, name: str) -> RowSet:
+    keyspace = machine.keyspaces.by_name.get(name)
+    deletion = None if keyspace is None else keyspace.deletion
+    if deletion is None:
+        return []
+    left = deletion.ranges[deletion.finished_ranges]
+    work_max = limits.KEYSPACE_DELETE_WORK_MAX
+    if not deletion.lease:
+        return [data_span(left.start, left.end, work_max, work_max)]
+    lease = _numbered(LEASED, deletion.lease)
+    return [_index(lease + left.start, lease + left.end, 1 + work_max // 5)]
+
+
 def _rows_of_maintenance(machine: StateMachine, command: Command) -> RowSet:
     expiry = machine.expiry
     if command.revoke is not None:
@@ -134,7 +150,8 @@ def _rows_of_maintenance(machine: StateMachine, command: Command) -> RowSet:
 
 def _keys_of_lease(machine: StateMachine, lease: int) -> Span:
     """Return the keys that one entry deletes with a lease. A keyspace's lease loses many at once."""
-    rows_max = limits.ENTRY_WORK_MAX // 5 if lease in machine.expiry.names.by_lease else limits.EXPIRE_MAX
+    is_named = lease in machine.expiry.names.by_lease
+    rows_max = 1 + limits.KEYSPACE_DELETE_WORK_MAX // 5 if is_named else limits.EXPIRE_MAX
     start = _numbered(LEASED, lease)
     return _index(start, prefix_interval(start).end or start, rows_max)
 

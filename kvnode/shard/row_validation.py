@@ -148,6 +148,9 @@ def _is_message(prefix: bytes, rest: bytes, row: bytes) -> bool:
         return not rest and bool(members_pb2.ClusterMap.FromString(row).epoch)
     if prefix == b"j":
         return bool(rest) and keyspaces_pb2.KeyspaceInfo.FromString(row).name.encode() == rest
+    if prefix == b"r":
+        deletion = replication_pb2.KeyspaceDeletion.FromString(row)
+        return bool(rest) and deletion.finished_ranges < len(deletion.ranges)
     if prefix == b"c":
         session = replication_pb2.ClientSession.FromString(row)
         return session_name(session.session, session.owner) == rest

@@ -27,6 +27,8 @@ from kvnode.codec.messages import (
     DeletePrefixCommand,
     ExpireCommand,
     GrantCommand,
+    KeyspaceDeletedRange,
+    KeyspaceDeletion,
     KeyspaceRequest,
     PrepareCommand,
     PutCommand,
@@ -55,11 +57,19 @@ from kvnode.invariant import InvariantViolated, invariant
 from kvnode.protocol.eventual.conflict import NOT_A_NUMBER, Stamp, Superseded, resolve_conflict
 from kvnode.protocol.eventual.watermarks import Watermarks, decode_watermarks
 from kvnode.protocol.eventual.write import Write, decode_write, write_of
-from kvnode.protocol.two_phase_commit.locks import WORK_COUNTED_MIN, Locks
+from kvnode.protocol.two_phase_commit.locks import WORK_COUNTED_MIN, Interval, Locks
 from kvnode.protocol.two_phase_commit.messages import txn_of
-from kvnode.shard.apply_result import ApplyResult, Decision, Expired, Granted, Retired, Sequenced
+from kvnode.shard.apply_result import ApplyResult, Decision, Expired, Granted, Retired, Sequenced, Unfinished
 from kvnode.shard.blocked_writes import BlockedWrites
-from kvnode.shard.budget import Budget, SpaceAllowance, WorkMeter, copy_cost, read_cost, write_cost
+from kvnode.shard.budget import (
+    SMALL_RESPONSE_SIZE_BYTES,
+    Budget,
+    SpaceAllowance,
+    WorkMeter,
+    copy_cost,
+    read_cost,
+    write_cost,
+)
 from kvnode.shard.client_sessions import (
     LOST,
     ClientSessions,
@@ -82,11 +92,12 @@ from kvnode.shard.evaluate import (
 )
 from kvnode.shard.evaluate import Write as StrongWrite
 from kvnode.shard.event_buffer import EventBuffer, Source
-from kvnode.shard.expiry import Due, Expiry
+from kvnode.shard.expiry import REVOKED, Due, Expiry
 from kvnode.shard.keyspace import commands as keyspace_commands
 from kvnode.shard.keyspace.commands import KeyspaceEntry
+from kvnode.shard.keyspace.deletion import final_response, next_step
 from kvnode.shard.keyspace.history import ACTIVE, Keyspace, Keyspaces
-from kvnode.shard.keyspace.leases import etcd_id_of
+from kvnode.shard.keyspace.leases import etcd_id_of, split_lease_name
 from kvnode.shard.leases import lease_id
 from kvnode.shard.placement import PlacementState, Table
 from kvnode.shard.prefix_deletion import PrefixPage
@@ -129,8 +140,6 @@ _KEPT_VALUES_SIZE_BYTES_MAX: Final = 4096
 """A prepared transaction keeps the versions that it has read for its commit, unless they are larger."""
 _ENTRY_COST: Final = 10
 """Decoding and dispatching a small entry takes about as long as reading this many rows."""
-_SMALL_RESPONSE_SIZE_BYTES: Final = 1024
-"""A response of up to this size is stored for retries however little space is left."""
 _U64: Final = struct.Struct(">Q")
 _hash: Final[Callable[[bytes, int], int]] = xxhash.xxh3_64_intdigest
 
@@ -209,6 +218,9 @@ class StateMachine:
         # their transaction.
         self.transactions = TransactionTable(releases=self.transactions.releases + 1)
         self.transactions.restore(self._rows(PREPARED), self._rows(ENDED), horizon, ends)
+        for keyspace in self.keyspaces.by_name.values():
+            if keyspace.deletion is not None:
+                self.transactions.lock_keyspace(keyspace.prefix)
         self.blocked_writes = BlockedWrites()
         for key, row in self.table.scan(WAITING, _after(WAITING)):
             write = decode_write(row)
@@ -529,9 +541,12 @@ class StateMachine:
         return result
 
     def _record(self, index: Index, request: RequestId, result: Result) -> None:
-        if isinstance(result, TxnResult) and len(result.response) > _SMALL_RESPONSE_SIZE_BYTES:
+        if isinstance(result, TxnResult) and len(result.response) > SMALL_RESPONSE_SIZE_BYTES:
             if not self.space.take(len(result.response)):
                 result = LOST
+        self._remember(index, request, result)
+
+    def _remember(self, index: Index, request: RequestId, result: Result) -> None:
         self.clients.record(request, result, index)
         self._mix(request.session + request.sequence.to_bytes(8, "big"))
 
@@ -563,7 +578,7 @@ class StateMachine:
         if command.delete_prefix is not None:
             return self._on_delete_prefix(index, now, command.delete_prefix)
         if command.keyspace is not None:
-            return self._on_keyspace(index, now, command.keyspace)
+            return self._on_keyspace(index, now, command.keyspace, command.request)
         return self._execute_maintenance(index, command)
 
     def _execute_maintenance(self, index: Index, command: Command) -> ApplyResult:
@@ -581,6 +596,8 @@ class StateMachine:
             self._on_collect(command.collect)
         elif command.keyspace_collect is not None:
             KeyspaceEntry(self, index, self._term, command.hlc).collect(command.keyspace_collect)
+        elif command.keyspace_step is not None:
+            self._on_step(index, command.hlc, command.keyspace_step.keyspace)
         elif command.configure is not None:
             self._mix(self.placement.configure(command.configure))
         elif (
@@ -643,15 +660,22 @@ class StateMachine:
         return TxnResult(TxnResponse(results=[BatchResult(range=deleted)]).encode())
 
     def _on_keyspace(
-        self, index: Index, now: Hlc, request: KeyspaceRequest
-    ) -> TxnResult | Locked | KvnodeError:
+        self, index: Index, now: Hlc, request: KeyspaceRequest, request_id: RequestId | None
+    ) -> TxnResult | Unfinished | Locked | KvnodeError:
         """Apply a write to a keyspace. The result holds the serialized `KeyspaceResponse`."""
         if self.transactions.locks and (locked := self._locked(keyspace_commands.locks_of(self, request))):
             return locked
         try:
-            return TxnResult(KeyspaceEntry(self, index, self._term, now).apply(request).encode())
+            response = KeyspaceEntry(self, index, self._term, now).apply(request).encode()
         except (KeyspaceError, PermissionDenied, Overloaded) as error:
             return error
+        deletion = self.keyspaces.by_name[request.keyspace].deletion
+        if deletion is None:
+            return TxnResult(response)
+        # The keyspace was not locked, so this request has begun the deletion.
+        deletion.request = request_id
+        deletion.response = response
+        return Unfinished(request.keyspace)
 
     def write(self, index: Index, now: Hlc, write: StrongWrite) -> None:
         """Apply a strong write. Only an entry's handler may call this."""
@@ -677,6 +701,58 @@ class StateMachine:
         hlc = max(hlc, old.hlc + 1 if old else 0)
         expires, lease = lifetime
         self._write(revision, key, value, old, hlc, place, "", 0, expires, lease)
+
+    # ---- deletions in steps (invariant 36) -----------------------------------------------------------------
+
+    def begin_deletion(self, keyspace: Keyspace, deletion: KeyspaceDeletion) -> None:
+        """Lock the keyspace until the deletion has finished. Only an entry's handler may call this."""
+        self.transactions.lock_keyspace(keyspace.prefix)
+        keyspace.deletion = deletion
+
+    def _maybe_begin_lease_deletion(self, index: Index, lease: int) -> None:
+        """Delete a lease's keys in steps. If one of them may be locked, a later expiry tries again."""
+        prefix, _ = split_lease_name(self.expiry.names.by_lease[lease])
+        start = prefix + b"\0"
+        keyspace = self.keyspaces.of_key(start)
+        locks = self.transactions.locks
+        if keyspace is None or keyspace.info.state != ACTIVE:
+            self.expiry.names.remove(lease)  # There are no revisions, so it ends in batches like any lease.
+            return
+        end = keyspace.end
+        if not locks.is_locked(prefix) and not locks.read_keys_within(Interval(start, end)):
+            ranges = [KeyspaceDeletedRange(start=start, end=end)]
+            cause = self.expiry.leases.ending.get(lease, REVOKED)
+            self.begin_deletion(
+                keyspace,
+                KeyspaceDeletion(index=index, ranges=ranges, lease=lease, cause=cause, start=start, end=end),
+            )
+
+    def _on_step(self, index: Index, now: Hlc, name: str) -> None:
+        keyspace = self.keyspaces.by_name.get(name)
+        deletion = None if keyspace is None else keyspace.deletion
+        if keyspace is None or deletion is None:
+            return
+        request = deletion.request
+        writer = b"" if request is None or deletion.lease else request.session
+        self.events.source = Source(deletion.cause, "", "", writer)
+        items = next_step(self, self.expiry, deletion)
+        for key, old in items:
+            if deletion.lease and not self.blocked_writes.at_key(key):
+                self._expire_key(index, key, old)
+            else:
+                # As after a vote, the indexes since the first entry are left for the key's blocked writes
+                # (invariant 30).
+                self._strong_write(deletion.index, index, now, key, None, old, (0, 0))
+        if deletion.lease:
+            self.expiry.expired_total += len(items)
+        if deletion.finished_ranges < len(deletion.ranges):
+            return
+        keyspace.finish_deletion(index)
+        self.expiry.maybe_forget(deletion.lease)
+        if request is not None:  # The response has had its space since the first entry.
+            self._remember(index, request, TxnResult(final_response(deletion, keyspace.info.revision)))
+        self.transactions.unlock_keyspace(keyspace.prefix)
+        self._apply_blocked(index, now, Locks((keyspace.prefix,)))
 
     # ---- leases and expiry ---------------------------------------------------------------------------------
 
@@ -720,12 +796,17 @@ class StateMachine:
         self.space.total += due.space_bytes
         for key, old, cause in due.keys:
             self.events.source = Source(cause)
-            # Order the delete directly after the expiring version. An eventual write that would have replaced
-            # that version is then not superseded by the expiry.
-            self._write(index, key, None, old, old.hlc + 1, old.strong_index, old.node, old.incarnation)
+            self._expire_key(index, key, old)
+        for lease in due.large_leases:
+            self._maybe_begin_lease_deletion(index, lease)
         self.expiry.expired_total += len(due.keys)
         self._mix(_U64.pack(self.expiry.lease_time_ms) + _U64.pack(len(self.expiry.leases.active)))
         return is_full
+
+    def _expire_key(self, index: Index, key: bytes, old: Version) -> None:
+        # Order the delete directly after the expiring version. An eventual write that would have replaced
+        # that version is then not superseded by the expiry.
+        self._write(index, key, None, old, old.hlc + 1, old.strong_index, old.node, old.incarnation)
 
     # ---- transactions --------------------------------------------------------------------------------------
 
@@ -885,9 +966,12 @@ class StateMachine:
             first_event = len(self.events.keys)
             self._apply_branch(branch, prepared.versions, prepared.index, index, end.committed_at)
             self.events.on_committed(prepared.index, first_event)
-        if not self.blocked_writes:
-            return
-        covered = self.blocked_writes.covered_by(locks_of(prepared.part))
+        if self.blocked_writes:
+            self._apply_blocked(index, now, locks_of(prepared.part))
+
+    def _apply_blocked(self, index: Index, now: Hlc, released: Locks) -> None:
+        """Apply the eventual writes that only the released locks have blocked."""
+        covered = self.blocked_writes.covered_by(released)
         first_event = len(self.events.keys)
         unlocked = self.blocked_writes.take(
             [key for key in covered if not self.transactions.locks.is_locked(key)]

@@ -31,7 +31,7 @@ from kvnode.codec.messages import (
     ResolveCommand,
     TransactionPart,
 )
-from kvnode.protocol.two_phase_commit.locks import Interval, Locks, LockTable
+from kvnode.protocol.two_phase_commit.locks import Interval, Locks, LockTable, deletion_of
 from kvnode.protocol.two_phase_commit.messages import id_of, txn_of
 from kvnode.protocol.two_phase_commit.participant import ANCHOR, PARTICIPANT, Event, State, next_state
 from kvnode.shard.evaluate import Results, Versions, locks_of
@@ -188,7 +188,13 @@ class TransactionTable:
 
     def first_vote_within(self, interval: Interval) -> Index:
         """Return the index of the oldest unresolved vote that may write a key in the interval, or 0."""
-        return min([self.prepared[txn].index for txn in self.locks.writers_within(interval)], default=0)
+        writers = self.locks.writers_within(interval)
+        return min([self.prepared[txn].index for txn in writers if txn in self.prepared], default=0)
+
+    def locked_since(self, holder: Txn) -> Index:
+        """Return the index of a lock holder's vote. For a deletion it is 0, so that all readers wait."""
+        prepared = self.prepared.get(holder)
+        return 0 if prepared is None else prepared.index
 
     @property
     def is_full(self) -> bool:
@@ -214,6 +220,15 @@ class TransactionTable:
         request = prepared.command.request
         if request is not None:
             self._requests[request.owner, request.session, request.sequence] = txn
+
+    def lock_keyspace(self, prefix: bytes) -> None:
+        """Lock a keyspace for a deletion in steps. No transaction may hold the lock on its revision."""
+        self.locks.add_keyspace(deletion_of(prefix), prefix)
+
+    def unlock_keyspace(self, prefix: bytes) -> None:
+        """Release the lock of `lock_keyspace`."""
+        self.releases += 1
+        self.locks.release(deletion_of(prefix))
 
     def on_decide(self, txn: Txn, command: DecideCommand, now: Hlc) -> tuple[TxnOutcome, Prepared | None]:
         """Record the anchor's decision unless there already is one.

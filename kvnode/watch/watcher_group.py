@@ -104,7 +104,11 @@ class WatcherGroup:
         self.paused: dict[Member, None] = {}
         """The watchers that wait for the end of a snapshot's installation. The next tick wakes them."""
         self.held: dict[Member, None] = {}
-        """The watchers whose next event follows the vote of a transaction that is not resolved yet."""
+        """The watchers whose next event follows the vote of a transaction that is not resolved yet, or
+        belongs to an unfinished deletion.
+        """
+        self.partial_bytes = 0
+        """The size of the events that etcd's watchers hold while they read the rest of a large revision."""
         self._releases = replica.machine.transactions.releases
         self._keyspaces: dict[tuple[str, Hlc], tuple[int, int]] = {}
         """The state and the revision as of `applied` of each keyspace, by name and creation time."""

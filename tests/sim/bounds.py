@@ -193,6 +193,7 @@ SMALL_FOR_KEYSPACES: Bounds = (
     # The response is stored for retries, so it must fit the reserve of the simulator's small disks.
     Bound("KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX", (8 * KIB,)),
     Bound("EXPIRE_MAX", (1, 2, 3, 256)),
+    Bound("KEYSPACE_DELETE_WORK_MAX", (4, 12, 20_000)),
 )
 """The limits that every run with a keyspace sets."""
 

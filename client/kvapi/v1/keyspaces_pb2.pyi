@@ -140,7 +140,7 @@ class KeyspaceList(_message.Message):
     def __init__(self, keyspaces: _Optional[_Iterable[_Union[KeyspaceStatus, _Mapping]]] = ...) -> None: ...
 
 class KeyspaceRequest(_message.Message):
-    __slots__ = ("keyspace", "request", "member", "owner", "own_leases_only", "importing", "shard", "allowed_prefixes", "range", "put", "delete_range", "txn", "compact", "lease_grant", "lease_revoke", "lease_keep_alive", "lease_time_to_live", "lease_leases", "hash", "changes", "describe", "list_shard", "create", "retain", "drop", "copy", "announce")
+    __slots__ = ("keyspace", "request", "member", "owner", "own_leases_only", "importing", "shard", "allowed_prefixes", "omits_deleted_keys", "range", "put", "delete_range", "txn", "compact", "lease_grant", "lease_revoke", "lease_keep_alive", "lease_time_to_live", "lease_leases", "hash", "changes", "describe", "list_shard", "create", "retain", "drop", "copy", "announce")
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     MEMBER_FIELD_NUMBER: _ClassVar[int]
@@ -149,6 +149,7 @@ class KeyspaceRequest(_message.Message):
     IMPORTING_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
     ALLOWED_PREFIXES_FIELD_NUMBER: _ClassVar[int]
+    OMITS_DELETED_KEYS_FIELD_NUMBER: _ClassVar[int]
     RANGE_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
     DELETE_RANGE_FIELD_NUMBER: _ClassVar[int]
@@ -176,6 +177,7 @@ class KeyspaceRequest(_message.Message):
     importing: bool
     shard: int
     allowed_prefixes: _containers.RepeatedScalarFieldContainer[bytes]
+    omits_deleted_keys: bool
     range: _etcd_pb2.EtcdRangeRequest
     put: _etcd_pb2.EtcdPutRequest
     delete_range: _etcd_pb2.EtcdDeleteRangeRequest
@@ -195,7 +197,7 @@ class KeyspaceRequest(_message.Message):
     drop: _etcd_pb2.EtcdEmptyRequest
     copy: KeyspaceImport
     announce: KeyspaceEndpoint
-    def __init__(self, keyspace: _Optional[str] = ..., request: _Optional[_Union[_kv_pb2.RequestId, _Mapping]] = ..., member: _Optional[int] = ..., owner: _Optional[int] = ..., own_leases_only: bool = ..., importing: bool = ..., shard: _Optional[int] = ..., allowed_prefixes: _Optional[_Iterable[bytes]] = ..., range: _Optional[_Union[_etcd_pb2.EtcdRangeRequest, _Mapping]] = ..., put: _Optional[_Union[_etcd_pb2.EtcdPutRequest, _Mapping]] = ..., delete_range: _Optional[_Union[_etcd_pb2.EtcdDeleteRangeRequest, _Mapping]] = ..., txn: _Optional[_Union[_etcd_pb2.EtcdTxnRequest, _Mapping]] = ..., compact: _Optional[_Union[_etcd_pb2.EtcdCompactionRequest, _Mapping]] = ..., lease_grant: _Optional[_Union[_etcd_pb2.EtcdLeaseGrantRequest, _Mapping]] = ..., lease_revoke: _Optional[_Union[_etcd_pb2.EtcdLeaseRequest, _Mapping]] = ..., lease_keep_alive: _Optional[_Union[_etcd_pb2.EtcdLeaseRequest, _Mapping]] = ..., lease_time_to_live: _Optional[_Union[_etcd_pb2.EtcdLeaseTimeToLiveRequest, _Mapping]] = ..., lease_leases: _Optional[_Union[_etcd_pb2.EtcdEmptyRequest, _Mapping]] = ..., hash: _Optional[_Union[_etcd_pb2.EtcdHashRequest, _Mapping]] = ..., changes: _Optional[_Union[KeyspaceChanges, _Mapping]] = ..., describe: _Optional[_Union[KeyspaceDescribe, _Mapping]] = ..., list_shard: _Optional[int] = ..., create: _Optional[_Union[KeyspaceCreate, _Mapping]] = ..., retain: _Optional[_Union[KeyspaceRetention, _Mapping]] = ..., drop: _Optional[_Union[_etcd_pb2.EtcdEmptyRequest, _Mapping]] = ..., copy: _Optional[_Union[KeyspaceImport, _Mapping]] = ..., announce: _Optional[_Union[KeyspaceEndpoint, _Mapping]] = ...) -> None: ...
+    def __init__(self, keyspace: _Optional[str] = ..., request: _Optional[_Union[_kv_pb2.RequestId, _Mapping]] = ..., member: _Optional[int] = ..., owner: _Optional[int] = ..., own_leases_only: bool = ..., importing: bool = ..., shard: _Optional[int] = ..., allowed_prefixes: _Optional[_Iterable[bytes]] = ..., omits_deleted_keys: bool = ..., range: _Optional[_Union[_etcd_pb2.EtcdRangeRequest, _Mapping]] = ..., put: _Optional[_Union[_etcd_pb2.EtcdPutRequest, _Mapping]] = ..., delete_range: _Optional[_Union[_etcd_pb2.EtcdDeleteRangeRequest, _Mapping]] = ..., txn: _Optional[_Union[_etcd_pb2.EtcdTxnRequest, _Mapping]] = ..., compact: _Optional[_Union[_etcd_pb2.EtcdCompactionRequest, _Mapping]] = ..., lease_grant: _Optional[_Union[_etcd_pb2.EtcdLeaseGrantRequest, _Mapping]] = ..., lease_revoke: _Optional[_Union[_etcd_pb2.EtcdLeaseRequest, _Mapping]] = ..., lease_keep_alive: _Optional[_Union[_etcd_pb2.EtcdLeaseRequest, _Mapping]] = ..., lease_time_to_live: _Optional[_Union[_etcd_pb2.EtcdLeaseTimeToLiveRequest, _Mapping]] = ..., lease_leases: _Optional[_Union[_etcd_pb2.EtcdEmptyRequest, _Mapping]] = ..., hash: _Optional[_Union[_etcd_pb2.EtcdHashRequest, _Mapping]] = ..., changes: _Optional[_Union[KeyspaceChanges, _Mapping]] = ..., describe: _Optional[_Union[KeyspaceDescribe, _Mapping]] = ..., list_shard: _Optional[int] = ..., create: _Optional[_Union[KeyspaceCreate, _Mapping]] = ..., retain: _Optional[_Union[KeyspaceRetention, _Mapping]] = ..., drop: _Optional[_Union[_etcd_pb2.EtcdEmptyRequest, _Mapping]] = ..., copy: _Optional[_Union[KeyspaceImport, _Mapping]] = ..., announce: _Optional[_Union[KeyspaceEndpoint, _Mapping]] = ...) -> None: ...
 
 class KeyspaceResponse(_message.Message):
     __slots__ = ("range", "put", "delete_range", "txn", "lease", "lease_time_to_live", "lease_leases", "hash", "changes", "status", "keyspaces", "done")

@@ -11,6 +11,9 @@ A transaction that writes a key of a keyspace also locks the keyspace's revision
 when it is resolved, and its client may have its response before that. No other change of the keyspace may
 therefore come between the vote and the resolution (invariant 32).
 
+A deletion in steps locks its whole keyspace exclusively, under a name that is older than every transaction
+(invariant 36). Transactions that have read other keys of the keyspace before keep their locks.
+
 No check compares every wanted lock with every held one, and the work that remains is counted (invariant 15).
 """
 
@@ -44,6 +47,11 @@ def revision_lock_of(key: bytes) -> bytes:
     That key is the keyspace's prefix. The result does not depend on whether the keyspace exists.
     """
     return key[: key.find(b"}") + 1] if key.startswith(KEY_PREFIX) else b""
+
+
+def deletion_of(prefix: bytes) -> Txn:
+    """Return the name under which a deletion in steps locks the keyspace with this prefix."""
+    return Txn(0, prefix)
 
 
 class Interval(NamedTuple):
@@ -169,6 +177,8 @@ class LockIndex(Generic[Holder]):
         self._added = 0
         self._writers: dict[bytes, int] = {}
         self._readers: dict[bytes, int] = {}
+        self._keyspaces: dict[bytes, int] = {}
+        """The holders that count as the writers of every key of a keyspace, by its prefix."""
         self._sorted = _SortedLocks()
         self._sorted_holders = 0
         """The mask of the present holders whose locks are in `_sorted`."""
@@ -220,6 +230,11 @@ class LockIndex(Generic[Holder]):
         if self._unsorted_count > UNSORTED_LOCKS_MAX:
             self._sort()
 
+    def add_keyspace(self, holder: Holder, prefix: bytes) -> None:
+        """Add a new holder that locks a keyspace's revision, and keeps new readers from all its keys."""
+        self.add(holder, Locks((prefix,)))
+        self._keyspaces[prefix] = self._grants[holder].bit
+
     def release(self, holder: Holder) -> None:
         """Remove all locks of a holder, if it has any."""
         grant = self._grants.pop(holder, None)
@@ -228,6 +243,8 @@ class LockIndex(Generic[Holder]):
         del self._slots[grant.slot]
         locks = grant.locks
         _clear_bit(self._writers, locks.writes, grant.bit)
+        if self._keyspaces:
+            _clear_bit(self._keyspaces, locks.writes, grant.bit)
         _clear_bit(self._readers, locks.reads, grant.bit)
         count = locks.count
         self.count -= count
@@ -261,8 +278,8 @@ class LockIndex(Generic[Holder]):
             if self.ranges:
                 seen = self._collect(self._covering(key), seen, found)
         for key in wanted.reads:
-            if key in self._writers:
-                seen = self._collect(self._writers[key], seen, found)
+            if writers := self._writing_key(key):
+                seen = self._collect(writers, seen, found)
         for interval in wanted.ranges:
             seen = self._collect(self._writing(interval), seen, found)
         self._count_work(wanted.count + len(found) // HOLDERS_PER_UNIT)
@@ -276,7 +293,7 @@ class LockIndex(Generic[Holder]):
         seen = 0
         holders = 0
         for target in targets:
-            writers = self._writers.get(target, 0) if isinstance(target, bytes) else self._writing(target)
+            writers = self._writing_key(target) if isinstance(target, bytes) else self._writing(target)
             if writers:
                 found: list[Holder] = []
                 seen = self._collect(writers, seen, found)
@@ -335,10 +352,17 @@ class LockIndex(Generic[Holder]):
         self._sort()
         return self._sorted.bounds.combined(b"", key + b"\0") & self._sorted_holders
 
+    def _writing_key(self, key: bytes) -> int:
+        """Return the mask of the holders that write the key."""
+        writers = self._writers.get(key, 0)
+        return writers | self._keyspaces.get(revision_lock_of(key), 0) if self._keyspaces else writers
+
     def _writing(self, interval: Interval) -> int:
         """Return the mask of the holders that write a key in the interval."""
         self._sort()
-        return self._sorted.writes.combined(interval.start, interval.end) & self._sorted_holders
+        writers = self._sorted.writes.combined(interval.start, interval.end) & self._sorted_holders
+        # An interval that starts before a keyspace and reaches into it has the key of its revision.
+        return writers | self._keyspaces.get(revision_lock_of(interval.start), 0)
 
     def _collect(self, mask: int, seen: int, found: list[Holder]) -> int:
         """Append the holders of `mask` that are not in `seen` to `found`, and return both masks together."""

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final, Protocol
 
+from kvapi.v1 import kv_pb2
 from kvcommon.key_text import quote_key
 from kvcommon.keyspaces import prefix_of
 from kvcommon.lease_ids import OWNER_MAX
@@ -18,6 +19,7 @@ from kvnode.codec.messages import (
     EtcdResponseHeader,
     KeyspaceCollectCommand,
     KeyspaceCreate,
+    KeyspaceDeletion,
     KeyspaceEndpoint,
     KeyspaceImport,
     KeyspaceRequest,
@@ -26,7 +28,7 @@ from kvnode.codec.messages import (
 )
 from kvnode.errors import KeyspaceError, Overloaded, PermissionDenied
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
-from kvnode.shard.budget import Budget, SpaceAllowance, WorkMeter, write_cost
+from kvnode.shard.budget import SMALL_RESPONSE_SIZE_BYTES, Budget, SpaceAllowance, WorkMeter, write_cost
 from kvnode.shard.evaluate import Write, check_lease_keys, written_keys
 from kvnode.shard.expiry import REVOKED, Expiry
 from kvnode.shard.keyspace.evaluate import Evaluation
@@ -61,6 +63,7 @@ class Machine(Protocol):
     def write(self, index: Index, now: Hlc, write: Write) -> None: ...
     def write_version(self, key: bytes, version: Version, old: Version | None) -> None: ...
     def revoke(self, index: Index, lease: int) -> object: ...
+    def begin_deletion(self, keyspace: Keyspace, deletion: KeyspaceDeletion) -> None: ...
 
 
 def fill_header(
@@ -106,7 +109,7 @@ def verify_rows(machine: Machine, request: KeyspaceRequest) -> None:
         for kv in request.copy.keys + [event.kv for event in request.copy.events if event.kv is not None]:
             machine.version(keyspace.prefix + kv.key)
     elif request.lease_revoke is not None:
-        budget = Budget(machine.meter, limits.ENTRY_WORK_MAX)
+        budget = Budget(machine.meter, limits.KEYSPACE_DELETE_WORK_MAX)
         lease = machine.expiry.names.by_name.get(lease_name(keyspace, request.lease_revoke.ID), 0)
         for key in machine.expiry.keys_of(lease):
             if budget.left < 0:
@@ -166,6 +169,8 @@ class KeyspaceEntry:
                 "keys in a separate request, or leave out prev_kv",
                 kind="too_much_work",
             )
+        if evaluation.deferred:
+            self._defer(keyspace, evaluation)
         machine.space.total += evaluation.space_bytes
         written: dict[bytes, None] = {}
         for write in evaluation.writes:
@@ -174,6 +179,26 @@ class KeyspaceEntry:
             written[write.key] = None
             machine.write(self._index, self._now, write)
         return evaluation
+
+    def _defer(self, keyspace: Keyspace, evaluation: Evaluation) -> None:
+        """Begin the deletion of the deferred ranges. The request's other writes then join its revision."""
+        ranges = evaluation.deferred
+        size_bytes = evaluation.size_bytes
+        if size_bytes > SMALL_RESPONSE_SIZE_BYTES and not self._machine.space.take(size_bytes):
+            raise KeyspaceError(
+                f"the store is too full to keep a response of {size_bytes} bytes during a large delete; "
+                "nothing was written. Delete the range in a separate request",
+                kind="too_much_work",
+            )
+        written = [write.key for write in evaluation.writes]
+        deletion = KeyspaceDeletion(
+            index=self._index,
+            ranges=ranges,
+            cause=kv_pb2.EVENT_CAUSE_WRITE,
+            start=min([each.start for each in ranges] + written),
+            end=max([each.end for each in ranges] + [key + b"\0" for key in written]),
+        )
+        self._machine.begin_deletion(keyspace, deletion)
 
     # ---- leases --------------------------------------------------------------------------------------------
 

@@ -8,6 +8,9 @@ A transaction takes three passes, as in etcd:
 
 The writes are only collected, so an error in any pass writes nothing. The passes are generators that yield
 after each slice of work. A read lets other work run there. Applying an entry cannot, so its work is limited.
+
+A delete that is too large for the entry is deferred to the steps of `keyspace.deletion`, and so are all later
+deletes. Later reads skip the deferred ranges. Validation ensures that no later put lies in one.
 """
 
 from __future__ import annotations
@@ -35,6 +38,7 @@ from kvnode.codec.messages import (
     EtcdResponseOp,
     EtcdTxnRequest,
     EtcdTxnResponse,
+    KeyspaceDeletedRange,
     KeyspaceRequest,
     KeyspaceResponse,
 )
@@ -50,10 +54,11 @@ from kvnode.shard.budget import (
 )
 from kvnode.shard.evaluate import Write
 from kvnode.shard.expiry import Expiry
+from kvnode.shard.keyspace.deletion import executed_deletes, outer_header
 from kvnode.shard.keyspace.history import Keyspace
 from kvnode.shard.keyspace.leases import usable_lease
-from kvnode.shard.keyspace.requests import NO_END, bounds_of
-from kvnode.shard.keyspace.view import SLICE_COST, Overlay, Rows, View, live
+from kvnode.shard.keyspace.requests import NO_END, KeyRanges, bounds_of
+from kvnode.shard.keyspace.view import SLICE_COST, Item, Overlay, Rows, View, live
 from kvnode.shard.row_layout import RowSet
 from kvnode.shard.version import Version
 
@@ -110,6 +115,10 @@ class Evaluation:
         self.space_bytes = 0
         """The space that the tombstones of the writes need."""
         self._deletes = 0
+        self._delete_work = 0
+        self.deferred: list[KeyspaceDeletedRange] = []
+        """The ranges of the deletes that are not in `writes`. Their results are empty."""
+        self._deferred_keys: KeyRanges | None = None
         self._budget = Budget(rows.meter, limits.ENTRY_WORK_MAX if is_applying else SLICE_COST)
         """The work of the entry, or for a read, that of the current slice."""
         self._selected: list[tuple[EtcdRequestOp, EtcdResponseOp]] = []
@@ -135,13 +144,45 @@ class Evaluation:
             return iter(())
         if request.delete_range is not None:
             self.response.delete_range = EtcdDeleteRangeResponse(header=self.header)
-            return self._delete(request.delete_range, self.response.delete_range)
+            self._delete(request.delete_range, self.response.delete_range)
+            return iter(())
         if request.hash is not None:
             self._check_revision(request.hash.revision)
             self.response.hash = EtcdHashResponse(header=self.header)
             return self._hash(request.hash.revision, self.response.hash)
         self.response.txn = EtcdTxnResponse(header=self.header)
         return self._txn(request.txn or EtcdTxnRequest(), self.response.txn)
+
+    def add_deleted_keys(self, response: KeyspaceResponse) -> Slices:
+        """Complete the response to a deletion in steps with the `prev_kvs` from the history of its revision.
+
+        Use this instead of `run`. Raise `KeyspaceError` if that history is compacted.
+        """
+        self.response = response
+        header = outer_header(response)
+        self.revision = header.revision - 1
+        return self._read_deleted_keys(header.revision)
+
+    def _read_deleted_keys(self, revision: int) -> Slices:
+        keyspace = self._keyspace
+        ordinal = 0
+        for delete, result in executed_deletes(self._request, self.response):
+            start, end = bounds_of(keyspace.prefix, delete.key, delete.range_end)
+            result.prev_kvs = []
+            left = result.deleted
+            while left:
+                change = keyspace.change(revision, ordinal)
+                if change is None:
+                    raise keyspace.compacted_error(revision)
+                ordinal += 1
+                old = change.old()
+                if old is not None and change.new().value is None:
+                    left -= 1
+                    # Only this range is authorized, and a reused request id may have deleted another one.
+                    if delete.prev_kv and start <= change.key < end:
+                        result.prev_kvs.append(self._returned(change.key, old, False))
+                if self._budget.left < 0:
+                    yield from self._on_budget_spent()
 
     def next_rows(self) -> RowSet:
         """Return the stored rows that the next slice will probably read."""
@@ -180,7 +221,7 @@ class Evaluation:
                 yield from self._range(operation.request_range, result.response_range)
             elif operation.request_delete_range is not None:
                 result.response_delete_range = EtcdDeleteRangeResponse(header=header)
-                yield from self._delete(operation.request_delete_range, result.response_delete_range)
+                self._delete(operation.request_delete_range, result.response_delete_range)
             header.revision = self.revision + (1 if self.writes else 0)
             largest_bytes = max(largest_bytes, self.size_bytes - bytes_before)
             if self.size_bytes - largest_bytes > limits.KEYSPACE_FURTHER_RANGES_SIZE_BYTES_MAX:
@@ -257,29 +298,53 @@ class Evaluation:
         self.writes.append(Write(key, value, stored, lifetime))
         self._budget.reserve(write_cost(key, len(value), old))
 
-    def _delete(self, delete: EtcdDeleteRangeRequest, response: EtcdDeleteRangeResponse) -> Slices:
+    def _delete(self, delete: EtcdDeleteRangeRequest, response: EtcdDeleteRangeResponse) -> None:
+        left = self._budget.left
+        items = None if self.deferred else self._keys_to_delete(delete)
+        if items is None:
+            start, end = bounds_of(self._keyspace.prefix, delete.key, delete.range_end)
+            self.deferred.append(KeyspaceDeletedRange(start=start, end=end))
+            self._deferred_keys = self._deferred_keys or KeyRanges()
+            self._deferred_keys.add(start, end)
+            return
+        for key, old in items:
+            self._budget.reserve(write_cost(key, 0, old))
+            self.space_bytes += delete_space(key, response.deleted > 0)
+            response.deleted += 1
+            if delete.prev_kv:
+                response.prev_kvs.append(self._returned(key, old, False))
+            self._set_overlay(key, None)
+            self.writes.append(Write(key, None, old, (0, 0)))
+        self._deletes += len(items)
+        self._delete_work += left - self._budget.left
+
+    def _keys_to_delete(self, delete: EtcdDeleteRangeRequest) -> list[Item] | None:
+        """Return the keys of the range, or None if their work, space or response exceeds the entry."""
+        work_max = min(limits.KEYSPACE_DELETE_WORK_MAX - self._delete_work, self._budget.left // 2)
+        budget = Budget(self._rows.meter, work_max)
         view = self._view(delete.key, delete.range_end, 0)
+        items: list[Item] = []
+        space_bytes = self.space_bytes
+        size_bytes = self.size_bytes
         while not view.is_done:
             for key, old in view.read(UNLIMITED):
-                self._reserve_delete(key, old, response.deleted > 0)
-                response.deleted += 1
+                budget.reserve(write_cost(key, 0, old))
+                space_bytes += delete_space(key, len(items) > 0)
+                items.append((key, old))
                 if delete.prev_kv:
-                    response.prev_kvs.append(self._returned(key, old, False))
-                self._set_overlay(key, None)
-                self.writes.append(Write(key, None, old, (0, 0)))
-            if self._budget.left < 0:
-                yield from self._on_budget_spent()
-
-    def _reserve_delete(self, key: bytes, old: Version, is_adjacent: bool) -> None:
-        self._budget.reserve(write_cost(key, 0, old))
-        self.space_bytes += delete_space(key, is_adjacent)
-        self._deletes += 1
-        if self._deletes > DELETES_WITHOUT_SPACE and not self._rows.space.fits(self.space_bytes):
-            raise KeyspaceError(
-                f"the store is too full to delete more than {self._deletes - 1} keys in one request; nothing "
-                f"was written. Split the range{self._delete_advice()}",
-                kind="too_much_work",
-            )
+                    size_bytes += ITEM_OVERHEAD_BYTES + len(key) + len(old.value or b"")
+                count = self._deletes + len(items)
+                if count > DELETES_WITHOUT_SPACE and not self._rows.space.fits(space_bytes):
+                    if delete.prev_kv:  # The steps would have no room for the history that supplies them.
+                        raise KeyspaceError(
+                            f"the store is too full to return more than {count - 1} deleted keys; nothing "
+                            "was written. Leave out prev_kv, or split the range",
+                            kind="too_much_work",
+                        )
+                    return None
+            if budget.left < 0 or size_bytes > limits.KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX:
+                return None
+        return items
 
     def _set_overlay(self, key: bytes, version: Version | None) -> None:
         if key not in self._overlay:
@@ -303,7 +368,9 @@ class Evaluation:
             yield from self._on_budget_spent()
         # A sort or a filter has to look beyond the limit. Otherwise the count tells if there are more keys.
         while not request.count_only and not view.is_done and (is_sorted or len(kvs) < limit + has_filter):
-            for key, version in view.read(UNLIMITED if is_sorted or has_filter else limit - len(kvs)):
+            for key, version in self._read(
+                view, request, UNLIMITED if is_sorted or has_filter else limit - len(kvs)
+            ):
                 response.count += 1
                 if not has_filter or _passes(request, version):
                     keys_only = request.keys_only and request.sort_target != SORT_VALUE
@@ -322,6 +389,14 @@ class Evaluation:
             for kv in kvs:
                 kv.value = b""
 
+    def _read(self, view: View, request: EtcdRangeRequest, count_max: int) -> list[Item]:
+        """Return the next keys of a range's view, without those that a deferred delete has removed."""
+        deleted = self._deferred_keys
+        if deleted is None or request.revision > 0:
+            return view.read(count_max)
+        view.next = deleted.skip(view.next)
+        return [item for item in view.read(count_max) if not deleted.holds(item[0])]
+
     def _truncate(self, request: EtcdRangeRequest, response: EtcdRangeResponse, limit: int) -> None:
         """Sort the result, and cut it at the limit. Keys with equal sort fields stay in ascending order."""
         kvs = response.kvs
@@ -335,7 +410,7 @@ class Evaluation:
     def _count_rest(self, view: View, request: EtcdRangeRequest, response: EtcdRangeResponse) -> Slices:
         if self._is_applying:  # The work of `View.count` depends on the replica's memtable.
             while not view.is_done:
-                response.count += len(view.read(UNLIMITED))
+                response.count += len(self._read(view, request, UNLIMITED))
                 if self._budget.left < 0:
                     yield from self._on_budget_spent()
             return
@@ -384,14 +459,9 @@ class Evaluation:
     def _on_budget_spent(self) -> Slices:
         """Refuse an entry, or let other work run before the next slice of a read."""
         if self._is_applying:
-            raise KeyspaceError(too_much_work() + self._delete_advice(), kind="too_much_work")
+            raise KeyspaceError(too_much_work(), kind="too_much_work")
         yield None
         self._budget = Budget(self._rows.meter, SLICE_COST)
-
-    def _delete_advice(self) -> str:
-        """Name the command that deletes in steps. Without the keyspace's prefix, it deletes other keys."""
-        command = f"kvctl del --prefix '{self._keyspace.prefix.decode()}PREFIX'"
-        return f", or delete all keys that start with PREFIX with: {command}" if self._deletes else ""
 
     def _returned(self, key: bytes, version: Version, keys_only: bool) -> EtcdKeyValue:
         kv = self._keyspace.key_value(key, version, keys_only)

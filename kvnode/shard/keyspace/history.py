@@ -19,14 +19,14 @@ from librt.strings import BytesWriter, read_i64_be, write_i64_be
 
 from kvcommon.keyspaces import KEY_PREFIX, prefix_of
 from kvnode import limits
-from kvnode.codec.messages import EtcdKeyValue, KeyspaceInfo, KeyspaceRetention
+from kvnode.codec.messages import EtcdKeyValue, KeyspaceDeletion, KeyspaceInfo, KeyspaceRetention
 from kvnode.codec.protobuf import signed, unsigned
 from kvnode.errors import Corrupt, KeyspaceError
 from kvnode.shard.budget import Budget, SpaceAllowance, WorkMeter, read_cost
 from kvnode.shard.placement import Table
-from kvnode.shard.row_layout import CHANGE, KEYSPACE
+from kvnode.shard.row_layout import CHANGE, DELETION, KEYSPACE
 from kvnode.shard.version import Version, decode_version, row_of
-from kvnode.types import Hlc, Span
+from kvnode.types import Hlc, Index, Span
 
 ACTIVE: Final = 1
 FOLLOWING: Final = 2
@@ -95,6 +95,11 @@ def _encode_change(time: Hlc, key: bytes, row: bytes, old: Version | None) -> by
     return out.getvalue()
 
 
+def history_space(key: bytes, old: Version) -> int:
+    """Return the space that the history needs for the version that a change replaces."""
+    return len(key) + len(old.value or b"") + _CHANGE_OVERHEAD_BYTES
+
+
 class Keyspace:
     """The state and the history of one keyspace."""
 
@@ -119,6 +124,13 @@ class Keyspace:
         self._open_step = -1
         self._ordinal = 0
         self._cluster_id = (-1, 0)
+        self.deletion: KeyspaceDeletion | None = None
+        """The unfinished deletion in steps. Its changes belong to the revision after `info.revision`."""
+        self.stepped = (0, 0)
+        """The revision and the last log index of the latest such deletion that this object has finished.
+
+        This is not replicated state. It tells watchers that the events of a revision span several entries.
+        """
 
     def retain(self, wanted: KeyspaceRetention) -> None:
         """Change the retention settings that are not 0 in `wanted`."""
@@ -158,9 +170,9 @@ class Keyspace:
         self._meter.total += read_cost(b"", 0 if row is None else len(row))
         return None if row is None else Change(row)
 
-    def history_span(self, revision: int, work_max: int) -> Span:
+    def history_span(self, revision: int, work_max: int, ordinal: int = 0) -> Span:
         """Return the span of the changes from `revision` on."""
-        first = self._change_key(min(revision, self.info.revision + 1), 0)
+        first = self._change_key(min(revision, self.info.revision + 1), ordinal)
         return Span(first, self._change_prefix + b"\xff", work_max, work_max)
 
     def _change_key(self, revision: int, ordinal: int) -> bytes:
@@ -193,6 +205,11 @@ class Keyspace:
 
     def revision_for(self, step: int) -> int:
         """Return the revision of a change. All changes with the same `step` number share one revision."""
+        deletion = self.deletion
+        if deletion is not None:
+            self._ordinal = deletion.changes
+            deletion.changes += 1
+            return self.info.revision + 1
         if step != self._open_step:
             self._open_step = step
             self._ordinal = 0
@@ -206,15 +223,30 @@ class Keyspace:
         fit, the history is therefore compacted up to and including this revision.
         """
         info = self.info
-        if info.compacted > info.revision:
+        revision = info.revision if self.deletion is None else info.revision + 1
+        if info.compacted > revision:
             return
-        if old is not None and not self._space.take(
-            len(key) + len(old.value or b"") + _CHANGE_OVERHEAD_BYTES
-        ):
-            self._compact_open_revision()
+        if old is not None and not self._space.take(history_space(key, old)):
+            if self.deletion is None:
+                self._compact_open_revision()
+            else:  # The revision's changes may be too many for one entry, so `collect` deletes them.
+                info.compacted = revision + 1
             return
-        self.store(info.revision, self._ordinal, time, key, row, old)
+        self.store(revision, self._ordinal, time, key, row, old)
         self._ordinal += 1
+
+    @property
+    def has_partial_revision(self) -> bool:
+        """True if an unfinished deletion has changed keys."""
+        return self.deletion is not None and self.deletion.changes > 0
+
+    def finish_deletion(self, index: Index) -> None:
+        """Make the changes of the deletion visible. `index` is that of its last step."""
+        if self.has_partial_revision:
+            self.info.revision += 1
+            self.stepped = (self.info.revision, index)
+        self.deletion = None
+        self._table.delete(DELETION + self.info.name.encode())
 
     def _compact_open_revision(self) -> None:
         """Compact the history, and delete the changes that this step has added before they are flushed."""
@@ -261,6 +293,8 @@ class Keyspace:
         info.skips_at_promotion = info.state == FOLLOWING
         if not info.skips_at_promotion:
             info.revision = info.compacted = revision
+        if self.has_partial_revision:  # It becomes the next revision, without the history of earlier steps.
+            info.compacted = revision + 2
 
     # ---- deleting old history ------------------------------------------------------------------------------
 
@@ -323,6 +357,8 @@ class Keyspace:
     def _last_expendable(self, is_urgent: bool) -> int:
         if self.info.state == DROPPING:
             return self.info.revision + 1  # A migration may have stored a part of the next revision.
+        if self.has_partial_revision and (is_urgent or self.info.compacted > self.info.revision + 1):
+            return self.info.revision + 1
         # The current revision may be a large delete, whose history holds the space that it was to free.
         return self.info.revision if is_urgent else self.info.revision - 1
 
@@ -351,7 +387,10 @@ class Keyspaces:
         self.by_name: dict[str, Keyspace] = {}
         self._by_prefix: dict[bytes, Keyspace] = {}
         for _, row in table.scan(KEYSPACE, bytes([KEYSPACE[0] + 1])):
-            self._register(KeyspaceInfo.decode(row))
+            keyspace = self._register(KeyspaceInfo.decode(row))
+            deletion = table.get(DELETION + keyspace.info.name.encode())
+            if deletion is not None:
+                keyspace.deletion = KeyspaceDeletion.decode(deletion)
 
     def _register(self, info: KeyspaceInfo) -> Keyspace:
         keyspace = Keyspace(self._table, info, self._meter, self._space)
@@ -375,6 +414,8 @@ class Keyspaces:
             row = keyspace.info.encode()
             if self._table.get(KEYSPACE + name.encode()) != row:
                 self._table.put(KEYSPACE + name.encode(), row)
+            if keyspace.deletion is not None:
+                self._table.put(DELETION + name.encode(), keyspace.deletion.encode())
 
     def of_key(self, key: bytes) -> Keyspace | None:
         """Return the keyspace that a native key belongs to, if any."""

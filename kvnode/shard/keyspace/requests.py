@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from typing import Final
 
 from kvcommon.keyspaces import prefix_of
@@ -39,6 +40,30 @@ def _add_nested(txn: EtcdTxnRequest, found: list[EtcdRequestOp]) -> None:
         found.append(operation)
         if operation.request_txn is not None:
             _add_nested(operation.request_txn, found)
+
+
+class KeyRanges:
+    """A union of ranges of native keys."""
+
+    def __init__(self) -> None:
+        self._bounds: list[bytes] = []
+        """The starts and ends of disjoint ranges, in ascending order."""
+
+    def add(self, start: bytes, end: bytes) -> None:
+        """Add the keys in [start, end)."""
+        if start < end:
+            first = bisect_left(self._bounds, start)
+            last = bisect_right(self._bounds, end)
+            self._bounds[first:last] = ([] if first % 2 else [start]) + ([] if last % 2 else [end])
+
+    def holds(self, key: bytes) -> bool:
+        """Return True if the key is in one of the ranges."""
+        return bisect_right(self._bounds, key) % 2 == 1
+
+    def skip(self, key: bytes) -> bytes:
+        """Return the first key from `key` on that is in none of the ranges."""
+        at = bisect_right(self._bounds, key)
+        return self._bounds[at] if at % 2 else key
 
 
 class Footprint:

@@ -117,6 +117,9 @@ class _Checker:
         if call.method in _MODELLED:
             expected = Execution(self._history, revision - has_written, call.request)
             events = list(self._history.events.get(revision, expected.events)) if has_written else []
+            if revision in self._history.stepped:  # Its puts come before the deletes that were deferred.
+                expected.events.sort(key=_key_of)
+                events.sort(key=_key_of)
             if expected.response != _without_headers(call.response):
                 yield Violation(AGREES, f"{call}, but expected {show(expected.response)}")
             elif expected.events != events:

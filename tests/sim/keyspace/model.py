@@ -86,6 +86,10 @@ class KeyspaceHistory:
         self.states: dict[int, State] = {1: {}}
         self.compactions: list[tuple[int, int]] = []
         """The earliest tick at which each compaction may have happened, and its revision."""
+        self.stepped: dict[int, Sequence[pb.EtcdEvent]] = {}
+        """The events of the revisions that were deleted in steps."""
+        self.empty_deletions: list[int] = []
+        """The revisions that deletions in steps would have got if they had found a key."""
 
     def append(self, revision: int, events: Sequence[pb.EtcdEvent]) -> Iterator[Violation]:
         """Add the next revision, whose events have their previous versions. Yield what is wrong with it."""

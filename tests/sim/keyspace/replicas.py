@@ -8,6 +8,8 @@ from typing import Any
 from kvapi.v1 import etcd_pb2 as pb
 from kvcommon.hashing import shard_of
 from kvcommon.keyspaces import prefix_of
+from kvnode.codec.messages import KeyspaceDeletion
+from kvnode.protocol.two_phase_commit.locks import Interval
 from kvnode.shard.event_buffer import position_after
 from kvnode.shard.keyspace.history import DROPPING, Keyspace
 from kvnode.shard.replica import Replica
@@ -36,6 +38,9 @@ class Replicas:
         self._log = log
         self._on_revision = on_revision
         self._infos: dict[Index, bytes] = {}
+        self._steps: dict[tuple[int, Index], None] = {}
+        self._stepped_revision = 0
+        self._stepped_events: list[pb.EtcdEvent] = []
         self.histories: dict[int, KeyspaceHistory] = {}
         """The history of each keyspace that has had the name, by the time of its creation."""
         self.restore: Restore | None = None
@@ -58,7 +63,10 @@ class Replicas:
             revision, size_bytes = (
                 (keyspace.info.revision, keyspace.info.history_size_bytes) if keyspace else (1, 0)
             )
+            deletion = keyspace and keyspace.deletion
             result = apply(entry)
+            if keyspace is not None and (deletion := deletion or keyspace.deletion) is not None:
+                self._on_step(machine, keyspace, deletion)
             has_collected = keyspace is not None and keyspace.info.history_size_bytes < size_bytes
             self._world.counts["keyspace history collected"] += has_collected
             if keyspace is not None and KEYSPACE not in machine.keyspaces.by_name:
@@ -73,6 +81,23 @@ class Replicas:
         machine.apply = apply_and_check  # type: ignore[method-assign]
         replica.on_snapshot_installed = on_snapshot_installed  # type: ignore[method-assign]
         self._check(replica, 0)
+
+    def _on_step(self, machine: StateMachine, keyspace: Keyspace, deletion: KeyspaceDeletion) -> None:
+        """Keep the events of a deletion in steps, because its revision may get no history."""
+        if (machine.generation, machine.applied) in self._steps:
+            return
+        self._steps[machine.generation, machine.applied] = None
+        is_finished = keyspace.deletion is not deletion
+        self._world.counts["deletions in steps"] += is_finished
+        self._world.counts["leases deleted in steps"] += is_finished and bool(deletion.lease)
+        if machine.applied == deletion.index:
+            self._stepped_revision = keyspace.info.revision + 1
+            self._stepped_events = []
+        self._stepped_events += _applied_events(machine, keyspace, self._stepped_revision)
+        if is_finished and deletion.changes:
+            self.history.stepped[self._stepped_revision] = self._stepped_events
+        elif is_finished:
+            self.history.empty_deletions.append(self._stepped_revision)
 
     def _report(self, replica: Replica, violations: Iterable[Violation]) -> None:
         for rule, message in ((found.rule, found.message) for found in violations):
@@ -125,7 +150,8 @@ class Replicas:
         for revision in range(history.revision + 1, min(info.compacted, info.revision + 1)):
             # Near a full store, an entry compacts its own revision instead of storing it.
             self._world.counts["keyspace revisions without history"] += 1
-            yield from history.append(revision, _applied_events(machine, keyspace, revision))
+            events = history.stepped.get(revision) or _applied_events(machine, keyspace, revision)
+            yield from history.append(revision, events)
         for revision in range(
             max(first_revision, info.compacted, history.first_revision + 1), info.revision + 1
         ):
@@ -137,7 +163,12 @@ class Replicas:
                     EQUAL if events else NO_GAPS, f"revision {revision}: {show(*events) or 'no events'}"
                 )
         keys = _keys(machine, keyspace)
-        if {kv.key: kv for kv in keys} != history.states.get(info.revision) or info.keys != len(keys):
+        if keyspace.deletion is not None:  # No client may see the keys that it changes until it has finished.
+            changed = Interval(keyspace.deletion.start, keyspace.deletion.end)
+            before = history.states[info.revision].values()
+            if _outside(changed, keyspace, keys) != _outside(changed, keyspace, before):
+                yield Violation(REPLAYS, f"a deletion after revision {info.revision} left {show(*keys)}")
+        elif {kv.key: kv for kv in keys} != history.states.get(info.revision) or info.keys != len(keys):
             yield Violation(REPLAYS, f"revision {info.revision}, {info.keys} keys: {show(*keys)}")
 
     def _check_removed(self, replica: Replica, keyspace: Keyspace) -> None:
@@ -161,6 +192,10 @@ def _key_value(keyspace: Keyspace, key: bytes, version: Version) -> pb.EtcdKeyVa
 def _keys(machine: StateMachine, keyspace: Keyspace) -> list[pb.EtcdKeyValue]:
     rows = machine.scan(keyspace.prefix, keyspace.end)
     return [_key_value(keyspace, key, version) for key, version in rows if version.value is not None]
+
+
+def _outside(keys: Interval, keyspace: Keyspace, kvs: Iterable[pb.EtcdKeyValue]) -> dict[bytes, Any]:
+    return {kv.key: kv for kv in kvs if not keys.holds(keyspace.prefix + kv.key)}
 
 
 def _event(keyspace: Keyspace, key: bytes, new: Version, old: Version | None) -> pb.EtcdEvent:

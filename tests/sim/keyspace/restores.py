@@ -56,8 +56,11 @@ class Restore:
         if compacted != revision:
             yield Violation(ALL_COMPACTED, f"it starts at {revision}, and is compacted up to {compacted}")
         found = [kv for kv in keys if kv.key not in self._unapplied]
-        expected = [
-            kv for key, kv in sorted(lost.state(self._revision).items()) if key not in self._unapplied
-        ]
-        if found != expected:
+        # A backup counts the revision of an unfinished deletion, which may then find no key.
+        if self._revision in lost.empty_deletions and found == self._keys_at(self._revision - 1):
+            return
+        if found != (expected := self._keys_at(self._revision)):
             yield Violation(KEYS_KEPT, f"it has {show(*found)}, but {self._revision} had {show(*expected)}")
+
+    def _keys_at(self, revision: int) -> list[pb.EtcdKeyValue]:
+        return [kv for key, kv in sorted(self.lost.state(revision).items()) if key not in self._unapplied]
