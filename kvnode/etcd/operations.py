@@ -304,11 +304,11 @@ class ReadKeys(KeyspaceRead):
             return
         evaluation = Evaluation(replica.machine, replica.machine.expiry, keyspace, self.request, False)
         evaluation.pauses_before_scans = self.services.prefetcher.is_cold
-        self._run = _Run(replica, keyspace, evaluation, self.slices_of(evaluation))
+        self._run = _Run(replica, keyspace, evaluation, self.slices_of(replica, evaluation))
         if self._read_slice(self._run):
             self._large_reads.add(self)
 
-    def slices_of(self, evaluation: Evaluation) -> Iterator[None]:
+    def slices_of(self, replica: Replica, evaluation: Evaluation) -> Iterator[None]:
         """Start the evaluation."""
         return evaluation.run()
 
@@ -397,9 +397,13 @@ class ReadDeletedKeys(ReadKeys):
         super().__init__(services, context, request, True, writes, large_reads)
         self._response = response
 
-    def slices_of(self, evaluation: Evaluation) -> Iterator[None]:
+    def slices_of(self, replica: Replica, evaluation: Evaluation) -> Iterator[None]:
         """Start to read the history."""
-        return evaluation.add_deleted_keys(KeyspaceResponse.decode(self._response))
+        response = KeyspaceResponse.decode(self._response)
+        cluster_id = keyspace_of(replica, self.request).cluster_id(replica.machine.generation)
+        if deletion.outer_header(response).cluster_id != cluster_id:
+            raise KeyspaceError("the keyspace was dropped and created again, or recovered", kind="missing")
+        return evaluation.add_deleted_keys(response)
 
     def forward_to(self, node: NodeName) -> None:
         """Fail, because this node's replica cannot serve reads any more."""

@@ -17,24 +17,27 @@ from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import TICKS_PER_SECOND, Subsystem
 from kvnode.runtime.space import Space
+from kvnode.shard.budget import delete_space
 from kvnode.shard.replica import Replica
 from kvnode.types import Shard
 
 
-class _StepWaiter:
+class StepWaiter:
     """The `Waiter` of the steps of deletions. After an error, the next tick tries again."""
 
     def __init__(self, on_applied: Callable[[], None]) -> None:
         self._on_applied = on_applied
 
     def done(self) -> bool:
+        """Return False, because the result is always needed."""
         return False
 
     def set_result(self, _: object, /) -> None:
+        """Continue, because a step has been applied."""
         self._on_applied()
 
     def set_exception(self, _: object, /) -> None:
-        pass
+        """Ignore the error."""
 
 
 class ShardGc(Subsystem):
@@ -76,7 +79,8 @@ class ShardGc(Subsystem):
                     if self._detector.state(name) != NODE_STATE_FAILED and not space.blocks_gc(name)
                 ]
                 with suppress(CorruptRow):  # Skip the shard until it is repaired.
-                    replica.maybe_collect(live, count_max, waits_for_pending=not space.is_full_of_tombstones)
+                    is_urgent = space.is_full_of_tombstones or self._deletion_needs_gc(replica)
+                    replica.maybe_collect(live, count_max, waits_for_pending=not is_urgent)
                 driver.wake(shard)
 
     def _continue_deletions(self, shard: Shard) -> None:
@@ -85,8 +89,20 @@ class ShardGc(Subsystem):
         replica = driver.replicas.get(shard)
         if replica is None or driver.out_of_space or self._space.is_flush_behind():
             return
-        if replica.maybe_continue_deletions(_StepWaiter(partial(self._continue_deletions, shard))):
+        if self._deletion_needs_gc(replica):
+            return
+        if replica.maybe_continue_deletions(StepWaiter(partial(self._continue_deletions, shard))):
             driver.wake(shard)
+
+    def _deletion_needs_gc(self, replica: Replica) -> bool:
+        """Return True if a deletion must wait, because more tombstones would use up the reserve."""
+        machine = replica.machine
+        for keyspace in machine.keyspaces.by_name.values():
+            if (deletion := keyspace.deletion) is not None:
+                next_key = deletion.ranges[deletion.finished_ranges].start
+                if self._space.needs_gc_for(machine.tombstones * delete_space(next_key, True)):
+                    return True
+        return False
 
     def _collect_history(self, replica: Replica, count_max: int, is_due: bool) -> None:
         """Collect once a second, and on every tick for as long as something is left."""

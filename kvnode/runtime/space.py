@@ -709,12 +709,18 @@ class Space:
         """
         keys_bytes = (replica.machine.tombstones + replica.pending_writes.size) * key_size_bytes
         size_bytes = LONG_KEY_FACTOR * (keys_bytes + replica.proposals.size_bytes)
-        if size_bytes * len(self._tables) > max(0, self.headroom_bytes) + self.capacity.reserve_bytes // 4:
-            self._wants_gc_until = self._driver.time() + SETTLE_TIME
+        if self.needs_gc_for(size_bytes):
             raise Overloaded(
                 f"{self._me} is short of space, and must collect the tombstones of shard {replica.shard} "
                 "before it deletes more long keys; try again"
             )
+
+    def needs_gc_for(self, size_bytes: int) -> bool:
+        """Return True, and hasten garbage collection, if a shard's tombstones take too much space."""
+        if size_bytes * len(self._tables) <= max(0, self.headroom_bytes) + self.capacity.reserve_bytes // 4:
+            return False
+        self._wants_gc_until = self._driver.time() + SETTLE_TIME
+        return True
 
     @property
     def wants_gc(self) -> bool:

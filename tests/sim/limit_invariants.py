@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from kvnode import limits
 from kvnode.leases.lessor import RenewalBatch
 from kvnode.routing.operation import Operation
+from kvnode.runtime.shard_gc import StepWaiter
 from kvnode.transactions import pushes
 from kvnode.types import NodeName, Seconds, Shard
 
@@ -28,7 +29,7 @@ LATE_MAX: Seconds = 0.02
 """The lateness that a response may have. A timer must fire and a chain of tasks must pass the result on."""
 CLOCK_ERROR = 0.053
 """Further tolerance as a fraction of the timeout, since peer calls use true time and not the node's clock."""
-INTERNAL_TOKENS = (RenewalBatch, type(None))
+INTERNAL_TOKENS = (RenewalBatch, type(None), StepWaiter)
 
 Queue = tuple[str, int, int]
 """A queue's name, its size and its limit."""

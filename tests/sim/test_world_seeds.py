@@ -72,6 +72,8 @@ PURPOSES: dict[tuple[str, str], tuple[str, ...]] = {
         "keyspace history collected",
         "etcd watch responses",
         "etcd progress notifications",
+        "deletions in steps",
+        "leases deleted in steps",
     ),
     ("keyspace-access", "2"): ("rights taken away", "etcd requests denied", "etcd watch events of tenants"),
     ("keyspace-drops", "2"): ("keyspaces created again", "etcd watches ended by a drop"),

@@ -70,6 +70,16 @@ class KeyspaceMachine(Machine):
         collect = keyspaces_pb2.KeyspaceCollectCommand(keyspace=NAME, limit=limit, is_urgent=is_urgent)
         self.do(Command(keyspace_collect=collect), hlc)
 
+    def step(self, room_bytes: int = 0) -> None:
+        """Apply the next step of a deletion. `room_bytes` limits its space unless it is 0."""
+        step = replication_pb2.KeyspaceStepCommand(keyspace=NAME)
+        self.do(Command(keyspace_step=step, space_allowance=room_bytes and self.space.total + room_bytes))
+
+    def finish_deletion(self) -> None:
+        """Apply all steps of the unfinished deletion, if there is one."""
+        while self.keyspace.deletion is not None:
+            self.step()
+
     def expire(self, lease_time_ms: int) -> None:
         """Apply one entry that expires leases and keys."""
         self.do(Command(expire=replication_pb2.ExpireCommand(), age_ms=lease_time_ms))

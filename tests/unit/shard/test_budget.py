@@ -17,7 +17,7 @@ from kvnode.shard.growth import COMMANDS
 from kvnode.shard.keyspace.kinds import KINDS
 from tests.support.keyspaces import ALL, NAME, PREFIX, KeyspaceMachine, delete_op, put_op, range_op
 from tests.support.messages import to_generated
-from tests.support.state_machine import Command, Compare, delete, get, part, put, ranged, request, txn
+from tests.support.state_machine import NOW, Command, Compare, delete, get, part, put, ranged, request, txn
 
 WORK_MAX = 1_000
 VALUE = bytes(50_000)
@@ -35,6 +35,7 @@ def m(monkeypatch: pytest.MonkeyPatch) -> KeyspaceMachine:
         machine.set(key, VALUE, lease=1)
     monkeypatch.setattr(limits, "ENTRY_WORK_MAX", WORK_MAX)
     monkeypatch.setattr(limits, "STEP_WORK_MAX", WORK_MAX // 2)
+    monkeypatch.setattr(limits, "KEYSPACE_DELETE_WORK_MAX", WORK_MAX // 2)
     return machine
 
 
@@ -81,15 +82,14 @@ def test_expensive_native_transaction_is_refused(m: KeyspaceMachine, expensive: 
         [put_op(b"n"), range_op(key=b"k00", range_end=b"k01", revision=2)],
         [put_op(key) for key in KEYS],
         [put_op(key, b"", ignore_value=True) for key in KEYS[:4]],
-        [delete_op(**ALL)],
+        [range_op(**ALL, keys_only=True), delete_op(**ALL)],
     ],
-    ids=["own puts", "count", "names", "past", "small puts", "kept values", "delete"],
+    ids=["own puts", "count", "names", "past", "small puts", "kept values", "before a delete"],
 )
 def test_expensive_etcd_transaction_is_refused(m: KeyspaceMachine, operations: list[Any]) -> None:
     revision = m.revision
-    with pytest.raises(KeyspaceError, match="too much work") as refused:
+    with pytest.raises(KeyspaceError, match="too much work"):
         m.change(txn={"success": operations})
-    assert ("del --prefix 'etcd/{" in refused.value.message) == ("delete_range" in str(operations))
     assert m.revision == revision
 
 
@@ -110,7 +110,7 @@ def test_replicas_refuse_the_same_entries_whatever_their_memtables_hold(m: Keysp
     assert m.state_hash == flushed.state_hash
 
 
-@pytest.mark.parametrize("job", ["lease", "ttl", "prefix", "drop"])
+@pytest.mark.parametrize("job", ["lease", "range", "ttl", "prefix", "drop"])
 def test_large_deletion_continues_in_later_entries(m: KeyspaceMachine, job: str) -> None:
     def delete_prefix() -> None:
         m.do(Command(delete_prefix=replication_pb2.DeletePrefixCommand(prefix=PREFIX, limit=1_000)))
@@ -120,7 +120,12 @@ def test_large_deletion_continues_in_later_entries(m: KeyspaceMachine, job: str)
             m.do(Command(put=replication_pb2.PutCommand(key=key, value=VALUE, ttl_ms=100)))
     elif job == "drop":
         m.change(drop={})
-    step = {"prefix": delete_prefix, "drop": m.collect_history}.get(job, lambda: m.expire(10_000))
+    elif job != "prefix":
+        begin = {"lease": {"lease_revoke": {"ID": 1}}, "range": {"delete_range": ALL}}[job]
+        assert work_of(m, lambda: m.change(NOW, **begin)) < 2 * WORK_MAX
+    step = {"prefix": delete_prefix, "drop": m.collect_history, "ttl": lambda: m.expire(10_000)}.get(
+        job, m.step
+    )
     for _ in range(20):
         assert work_of(m, step) < 2 * WORK_MAX
     assert m.keys == 0
@@ -198,10 +203,10 @@ def test_history_is_compacted_if_a_deleted_value_does_not_fit(m: KeyspaceMachine
     assert m.read(key=b"next", revision=m.revision).count == 1
 
 
-def test_delete_is_refused_if_its_tombstones_do_not_fit() -> None:
+def test_delete_with_prev_kv_is_refused_if_its_tombstones_do_not_fit() -> None:
     m = KeyspaceMachine()
     m.change(txn={"success": [put_op(key) for key in KEYS]})
-    refused = m.do(in_keyspace(m, 1, delete_range=ALL))
+    refused = m.do(in_keyspace(m, 1, delete_range={**ALL, "prev_kv": True}))
     assert isinstance(refused, KeyspaceError)
     assert "too full" in refused.message
     m.do(in_keyspace(m, 1, delete_range={"key": KEYS[0], "range_end": KEYS[DELETES_WITHOUT_SPACE]}))

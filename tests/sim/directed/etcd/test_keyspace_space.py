@@ -182,6 +182,33 @@ async def test_full_disk_is_emptied_by_one_request(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("key_size_bytes", [100, 3_000])
+@on_simulated_cluster(nodes=1)
+async def test_full_disk_is_emptied_although_the_tombstones_are_larger_than_the_keys(
+    cluster: SimulatedCluster, kv: AsyncClient, key_size_bytes: int
+) -> None:
+    """The eventual write waits for the end of the deletion, so garbage collection must not wait for it."""
+    etcd = await on_small_disks(cluster)
+
+    def write(name: bytes) -> Awaitable[object]:
+        keys = [
+            (b"%b/%d" % (name, number)).ljust(key_size_bytes) for number in range(12_000 // key_size_bytes)
+        ]
+        return etcd.call("Txn", success=[{"request_put": {"key": key}} for key in keys])
+
+    await fill(write)
+    info = keyspace_on(cluster).info
+    count = info.keys
+    etcd.timeout = 30
+    delete = asyncio.ensure_future(etcd.call("DeleteRange", **ALL))
+    await cluster.until(lambda: keyspace_on(cluster).deletion)
+    await kv.delete(PREFIX + b"0/9/0".ljust(key_size_bytes), consistency="eventual")
+    assert (await delete).deleted == count
+    await await_room(etcd)
+    assert not cluster.nodes["n1"].store.refused_commits
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["etcd", "native"])
 @on_simulated_cluster()
 async def test_burst_of_writes_leaves_half_of_the_reserve(

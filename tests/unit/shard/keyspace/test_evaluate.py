@@ -183,13 +183,13 @@ def test_operations_see_earlier_writes_but_comparisons_do_not() -> None:
         (put_op(b"z", lease=9), "lease_not_found"),
         (put_op(b"z", b"", ignore_value=True), "key_not_found"),
         (range_op(key=b"a", revision=99), "future_revision"),
-        (delete_op(key=b"k", range_end=b"l"), "too_much_work"),
+        (range_op(key=b"k", range_end=b"l"), "too_much_work"),
     ],
 )
 def test_refused_transaction_writes_nothing(last: Any, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     m = KeyspaceMachine()
     m.change(txn={"success": [put_op(b"k%d" % number) for number in range(6)]})
-    monkeypatch.setattr(limits, "ENTRY_WORK_MAX", 30)
+    monkeypatch.setattr(limits, "ENTRY_WORK_MAX", 20)
     with pytest.raises(KeyspaceError) as raised:
         m.change(txn={"success": [put_op(b"a"), last]})
     assert raised.value.metadata["kind"] == kind

@@ -214,18 +214,6 @@ def test_all_keys_of_a_lease_expire_in_one_revision() -> None:
     assert m.history(count + 2) == [(count + 2, b"%04d" % number, None) for number in range(count)]
 
 
-def test_lease_with_large_values_ends_in_several_revisions(monkeypatch: pytest.MonkeyPatch) -> None:
-    m = KeyspaceMachine()
-    m.change(lease_grant={"ID": 7, "TTL": 60})
-    m.change(txn={"success": [put_op(b"%d" % number, bytes(1_000), lease=7) for number in range(5)]})
-    monkeypatch.setattr(limits, "ENTRY_WORK_MAX", 20)
-    m.change(lease_revoke={"ID": 7})
-    assert m.read(**ALL).count == 2
-    m.expire(1)
-    assert m.read(**ALL).count == 0
-    m.change(lease_grant={"ID": 7, "TTL": 60})
-
-
 def test_many_deletes_list_each_lock_once() -> None:
     m = KeyspaceMachine()
     m.change(txn={"success": [put_op(key) for key in (b"a", b"b", b"c")]})

@@ -1,0 +1,281 @@
+"""Tests that clients see a deletion in steps as one change, whatever happens between them (invariant 36)."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from kvapi.v1 import etcd_pb2 as pb
+from kvclient import AsyncClient
+from kvnode import limits
+from kvnode.etcd import watch as etcd_watch
+from kvnode.etcd import watcher
+from kvnode.membership.unsafe_recovery import force_new_cluster, read_survivor
+from kvnode.runtime.shard_gc import ShardGc
+from kvnode.shard.keyspace import evaluate, view
+from kvnode.storage.wal import Wal
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.directed.etcd.caller import ALL, PREFIX, Caller, EtcdError, create, keyspace_on, shard_in
+from tests.sim.directed.etcd.test_keyspace_backups import salvaged
+from tests.sim.directed.etcd.test_keyspace_replicas import flush, without_replica
+from tests.sim.machine import EPOCH_MS
+from tests.sim.restores import in_cluster, in_restored_cluster, take_backup
+from tests.sim.trace_hash import checker_disabled
+from tests.support.keyspaces import delete_op, put_op
+
+KEYS = [b"k%02d" % number for number in range(40)]
+RANGE: dict[str, Any] = {"key": b"k", "range_end": b"l"}
+REVISION = 3
+"""The revision of the deletion."""
+TIMED_OUT = "request timed out"
+
+
+class Steps:
+    """Stops the leaders from proposing steps while half of `KEYS` are deleted."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.is_paused = True
+        continue_deletions = ShardGc._continue_deletions
+
+        def maybe_continue(gc: ShardGc, shard: int) -> None:
+            machine = gc._driver.replicas[shard].machine
+            keyspaces = machine.keyspaces.by_name.values()
+            if not self.is_paused or all(each.info.keys > 25 for each in keyspaces):
+                continue_deletions(gc, shard)
+
+        monkeypatch.setattr(ShardGc, "_continue_deletions", maybe_continue)
+
+    async def begin(self, cluster: SimulatedCluster, call: Any) -> asyncio.Future[Any]:
+        """Start a call, and return it when all replicas have applied a part of its deletion."""
+        task = asyncio.ensure_future(call)
+        await asyncio.sleep(0.6)
+        assert keyspace_on(cluster, cluster.leader(shard_in(cluster)).name).has_partial_revision
+        assert not task.done()
+        return task
+
+
+@pytest.fixture
+def steps(monkeypatch: pytest.MonkeyPatch) -> Steps:
+    """Make a step delete five keys, and a watcher read three events at a time."""
+    monkeypatch.setattr(limits, "KEYSPACE_DELETE_WORK_MAX", 24)
+    monkeypatch.setattr(watcher, "EXAMINED_PER_BATCH_MAX", 3)
+    return Steps(monkeypatch)
+
+
+async def filled(cluster: SimulatedCluster, node: str = "n1") -> Caller:
+    """Create a keyspace with `KEYS`, which are attached to lease 7, and the key "other"."""
+    etcd = await create(cluster, node)
+    await etcd.call("LeaseGrant", ID=7, TTL=600)
+    await etcd.call("Txn", success=[*(put_op(key, key, lease=7) for key in KEYS), put_op(b"other")])
+    return etcd
+
+
+def keys_of(kvs: Any) -> list[bytes]:
+    return [kv.key for kv in kvs]
+
+
+def assert_whole_deletion(response: Any) -> None:
+    """Require that one response of a watch has all events of the deletion."""
+    found = [(event.type, event.kv.key, event.kv.mod_revision) for event in response.events]
+    assert found == [(pb.EtcdEvent.DELETE, key, REVISION) for key in KEYS]
+
+
+@on_simulated_cluster()
+async def test_no_read_sees_a_part_of_the_deletion(
+    cluster: SimulatedCluster, kv: AsyncClient, steps: Steps
+) -> None:
+    etcd = await filled(cluster)
+    follower = Caller(cluster, "n2")
+    await etcd.call("LeaseGrant", ID=8, TTL=2)
+    delete = await steps.begin(cluster, etcd.call("DeleteRange", **RANGE))
+    reads: list[Any] = [
+        follower.call("Range", **RANGE),
+        follower.call("Range", **RANGE, serializable=True),
+        follower.call("Range", **RANGE, serializable=True, revision=REVISION - 1),
+        etcd.call("LeaseTimeToLive", ID=7, keys=True),
+        kv.get(PREFIX + KEYS[-1]),
+        kv.count(prefix=PREFIX + b"k"),
+        follower.put(b"later"),
+    ]
+    waiting = [asyncio.ensure_future(read) for read in reads]
+    unaffected = await follower.call("Range", key=b"other", serializable=True)
+    assert (unaffected.count, unaffected.header.revision) == (1, REVISION - 1)
+    renewals = follower.stream("LeaseKeepAlive")
+    for _ in range(3):
+        assert await renewals.renew(8) == 2
+        await asyncio.sleep(1)
+    assert not any(read.done() for read in waiting)
+    steps.is_paused = False
+    present, stale, past, lease, native, count, later = await asyncio.gather(*waiting)
+    assert (present.count, stale.count, keys_of(past.kvs), list(lease.keys)) == (0, 0, KEYS, [])
+    assert (native, count, later) == (None, 0, REVISION + 1)
+    assert ((await delete).deleted, (await delete).header.revision) == (len(KEYS), REVISION)
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster(nodes=1)
+async def test_running_read_does_not_continue_during_the_deletion(
+    cluster: SimulatedCluster, kv: AsyncClient, steps: Steps, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    etcd = await filled(cluster)
+    monkeypatch.setattr(view, "SLICE_COST", 1)
+    monkeypatch.setattr(evaluate, "SLICE_COST", 1)
+    with monkeypatch.context() as patch:
+        turns: list[Any] = []
+        patch.setattr("kvnode.etcd.operations.LargeReads._schedule", lambda reads: turns.append(reads))
+        read = asyncio.ensure_future(etcd.call("Range", **RANGE, revision=REVISION - 1))
+        await cluster.until(lambda: turns)
+        delete = await steps.begin(cluster, etcd.call("DeleteRange", **RANGE))
+    group = cluster.nodes["n1"].group
+    assert group is not None
+    group.run(turns[0]._schedule)
+    await asyncio.sleep(0.5)
+    steps.is_paused = False
+    assert keys_of((await read).kvs) == KEYS
+    await delete
+
+
+@on_simulated_cluster(nodes=4)
+async def test_every_watch_gets_the_deletion_in_one_response(
+    cluster: SimulatedCluster, kv: AsyncClient, steps: Steps, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(etcd_watch, "FRAGMENT_SIZE_BYTES", 40)
+    remote = await filled(cluster, without_replica(cluster))
+    etcd = Caller(cluster, cluster.leader().name)
+    watches = [await etcd.watch(), await remote.watch()]
+    fragmented = await etcd.watch(fragment=True)
+    delete = await steps.begin(cluster, remote.call("DeleteRange", **RANGE, prev_kv=True))
+    watches.append(await etcd.watch(start_revision=REVISION))
+    watches[0].send(pb.EtcdWatchRequest(progress_request={}))
+    progress = await watches[0].next()
+    assert (progress.header.revision, len(progress.events)) == (REVISION - 1, 0)
+    steps.is_paused = False
+    assert [(item.key, item.value) for item in (await delete).prev_kvs] == [(key, key) for key in KEYS]
+    watches.append(await etcd.watch(start_revision=REVISION))
+    for watch in watches:
+        assert_whole_deletion(await watch.next())
+    joined = await fragmented.next()
+    while joined.fragment:
+        joined.fragment = False
+        joined.MergeFrom(fragment := await fragmented.next())
+        assert sum(event.ByteSize() for event in fragment.events) < 40
+    assert_whole_deletion(joined)
+
+
+@on_simulated_cluster(nodes=1)
+async def test_watch_that_cannot_hold_the_revision_is_told_to_list_again(
+    cluster: SimulatedCluster, kv: AsyncClient, steps: Steps, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    etcd = await filled(cluster)
+    watch = await etcd.watch()
+    monkeypatch.setattr(limits, "KEYSPACE_RESPONSES_SIZE_BYTES_MAX", 100)
+    steps.is_paused = False
+    await etcd.call("DeleteRange", **RANGE)
+    response = await watch.next()
+    assert (response.canceled, response.compact_revision) == (True, REVISION + 1)
+
+
+@pytest.mark.parametrize("fault", ["crash", "partition", "transfer"])
+@on_simulated_cluster()
+async def test_next_leader_finishes_the_deletion_and_the_client_gets_its_response(
+    cluster: SimulatedCluster, kv: AsyncClient, steps: Steps, fault: str
+) -> None:
+    etcd = await filled(cluster, "n1" if fault == "transfer" else "n2")
+    watch = await Caller(cluster, "n3").watch(filters=["NOPUT"])
+    operations = [delete_op(**RANGE, prev_kv=True), put_op(b"other", b"new")]
+    delete = await steps.begin(cluster, etcd.call("Txn", success=operations))
+    if fault == "crash":
+        cluster.nodes["n1"].kill()
+    elif fault == "partition":
+        cluster.cut_off("n1")
+    else:
+        await cluster.transfer(0, "n3")
+    steps.is_paused = False
+    response = await delete
+    deleted = response.responses[0].response_delete_range
+    assert (response.header.revision, deleted.deleted, keys_of(deleted.prev_kvs)) == (REVISION, 40, KEYS)
+    assert_whole_deletion(await watch.next())
+    listed = await etcd.list()
+    assert (listed.header.revision, [(item.key, item.version) for item in listed.kvs]) == (
+        REVISION,
+        [(b"other", 2)],
+    )
+
+
+@on_simulated_cluster()
+async def test_restart_and_snapshot_carry_the_deletion_of_a_lease(
+    cluster: SimulatedCluster, kv: AsyncClient, steps: Steps
+) -> None:
+    etcd = await filled(cluster)
+    await asyncio.sleep(0.5)
+    watch = await Caller(cluster, "n3").watch()
+    cluster.cut_off("n3")
+    revoke = await steps.begin(cluster, etcd.call("LeaseRevoke", ID=7))
+    await flush(cluster, "n1", "n2")
+    cluster.network.heal()
+    await cluster.until(lambda: cluster.node("n3").peers.snapshots.installed)
+    cluster.nodes["n2"].kill()
+    cluster.nodes["n2"].start()
+    await cluster.transfer(0, "n3")
+    assert all(keyspace_on(cluster, name).has_partial_revision for name in cluster.nodes)
+    steps.is_paused = False
+    assert (await revoke).header.revision == REVISION
+    assert_whole_deletion(await watch.next())
+    assert keys_of((await Caller(cluster, "n2").list()).kvs) == [b"other"]
+
+
+@pytest.mark.parametrize("node", ["n1", "n2"])
+@on_simulated_cluster()
+async def test_error_after_the_first_entry_is_not_definite(
+    cluster: SimulatedCluster, kv: AsyncClient, steps: Steps, node: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The write cannot wait for its result, which would otherwise be reported as `too many requests`."""
+    etcd = await filled(cluster, node)
+    etcd.timeout = 1
+    monkeypatch.setattr(limits, "LOCK_WAITERS_PER_SHARD_MAX", 0)
+    with pytest.raises(EtcdError, match=TIMED_OUT):
+        await etcd.call("DeleteRange", **RANGE)
+    steps.is_paused = False
+    await cluster.until(lambda: keyspace_on(cluster, node).info.revision == REVISION)
+
+
+@pytest.mark.parametrize("call", [("DeleteRange", RANGE), ("LeaseRevoke", {"ID": 7})], ids=["range", "lease"])
+@pytest.mark.parametrize("take", [take_backup, salvaged])
+def test_backup_contains_the_whole_deletion(steps: Steps, take: Any, call: Any) -> None:
+    async def before(cluster: SimulatedCluster, kv: AsyncClient) -> Any:
+        etcd = await filled(cluster)
+        delete = await steps.begin(cluster, etcd.call(call[0], **call[1]))
+        delete.cancel()
+        return await take(cluster)
+
+    async def after(cluster: SimulatedCluster) -> None:
+        assert keys_of((await Caller(cluster).list()).kvs) == [b"other"]
+
+    in_restored_cluster(in_cluster(before), after)
+
+
+def test_forced_cluster_finishes_the_deletion_without_its_history(steps: Steps) -> None:
+    async def test(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+        etcd = await filled(cluster)
+        (await steps.begin(cluster, etcd.call("DeleteRange", **RANGE))).cancel()
+        for machine in cluster.nodes.values():
+            machine.kill()
+        survivor = cluster.nodes["n3"]
+        wal = Wal(survivor.disk, cluster.config.storage.segment_size_bytes)
+        found = read_survivor(wal, survivor.store, "data")
+        force_new_cluster(found, wal, survivor.store, 8, EPOCH_MS + int(cluster.loop.now * 1000), False)
+        wal.close()
+        steps.is_paused = False
+        survivor.start()
+        etcd = Caller(cluster, "n3")
+        listed = await etcd.call("Range", **ALL)
+        revision = listed.header.revision
+        assert (keys_of(listed.kvs), revision > REVISION) == ([b"other"], True)
+        assert (await (await etcd.watch(start_revision=revision)).next()).compact_revision == revision + 1
+        assert await etcd.put(b"a") == revision + 1
+        assert await (await etcd.watch(start_revision=revision + 1)).revisions(revision + 1) == [revision + 1]
+
+    with checker_disabled():  # The recovery loses committed entries on purpose.
+        in_cluster(test, nodes=3)
