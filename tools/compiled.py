@@ -174,6 +174,7 @@ SERVER = (
     "kvnode/shard/gc.py",
     "kvnode/shard/growth.py",
     "kvnode/shard/keyspace/commands.py",
+    "kvnode/shard/keyspace/deletion.py",
     "kvnode/shard/keyspace/evaluate.py",
     "kvnode/shard/keyspace/history.py",
     "kvnode/shard/keyspace/kinds.py",

@@ -13,7 +13,7 @@ from kvapi.v1.two_phase_commit_pb2 import TransactionId
 from kvcommon.backup_format import optional_columns
 from kvnode.protocol.two_phase_commit.locks import Interval
 from kvnode.shard.evaluate import effects_of
-from kvnode.shard.keyspace.history import DROPPING, Keyspace
+from kvnode.shard.keyspace.history import ACTIVE, DROPPING, Keyspace
 from kvnode.shard.keyspace.leases import split_lease_name
 from kvnode.shard.keyspace.requests import KeyRanges
 from kvnode.shard.row_layout import DATA
@@ -237,6 +237,6 @@ def _saved_info(keyspace: Keyspace) -> KeyspaceInfo:
         state=info.state,
         retention=info.retention,
         created=info.created,
-        revision=info.revision + (keyspace.deletion is not None),
+        revision=info.revision + (keyspace.deletion is not None and info.state == ACTIVE),
         compacted=info.compacted,
     )

@@ -235,7 +235,8 @@ class KeyspaceWatcher:
 
     def _hold(self, keyspace: Keyspace, part: Changes, is_buffered: bool) -> None:
         """Keep a part of a large revision. All watchers of the replica share a limit on that memory."""
-        parts = self._parts = self._parts or _Parts(is_buffered)
+        parts = self._parts or _Parts(is_buffered)
+        self._parts = parts
         before = parts.size_bytes
         parts.add(part)
         parts.ordinal = part.ordinal

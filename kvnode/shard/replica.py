@@ -648,7 +648,8 @@ class Replica:
         led_term = self.raft.term if self.is_leader else 0
         if led_term != self._led_term:
             self._led_term = led_term
-            self._history_collected_at = self._deletions_continued_at = 0
+            self._history_collected_at = 0
+            self._deletions_continued_at = 0
             self._sequencer.stop()
             if led_term:
                 self._fail_proposals(lambda index, proposal: self.raft.log.term(index) != proposal.term)

@@ -45,7 +45,7 @@ def test_only_puts_and_grants_add_data_outside_transactions() -> None:
         growths[field.name] = growth_of(to_generated(Command(**{field.name: {}})), lambda key: False)  # type: ignore[arg-type]
     assert {name for name, growth in growths.items() if growth is Growth.ADDS} == {"put", "grant"}
     essential = "term_start sequence collect decide resolve forget configure cluster retire revoke expire"
-    essential += " keyspace_collect"
+    essential += " keyspace_collect keyspace_step"
     assert {name for name, growth in growths.items() if growth is Growth.ESSENTIAL} == set(essential.split())
 
 
