@@ -146,7 +146,7 @@ PREFIX_POINTS = (
     *_messages(("forwarded DeletePrefix",), ("DeletePrefix",)),
     *_both(["apply of delete_prefix"]),
 )
-KEYSPACE_COMMANDS = ("keyspace", "keyspace_collect")
+KEYSPACE_COMMANDS = ("keyspace", "keyspace_collect", "keyspace_step")
 KEYSPACE_POINTS = (
     *_messages(
         ("forwarded Keyspace", "forwarded KeepAlive"),
