@@ -166,7 +166,7 @@ MUTANTS = (
         (
             Change(
                 LOCKS,
-                "        return tuple(txn for txn in writers if transactions.prepared[txn].index <= index)\n",
+                "        return tuple(txn for txn in writers if transactions.locked_since(txn) <= index)\n",
                 "        return ()\n",
             ),
         ),

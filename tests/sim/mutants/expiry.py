@@ -46,8 +46,8 @@ MUTANTS = (
         "expiry-ignores-locks",
         "A key expires while a transaction has it locked.",
         EXPIRY,
-        "if self._is_locked(key):\n            self._skip(read",
-        "if False:\n            self._skip(read",
+        "is_locked = self._is_locked(key)",
+        "is_locked = False",
     ),
     _mutant(
         "age-from-wall-clock",
