@@ -49,7 +49,7 @@ class Steps:
 
     async def begin(self, cluster: SimulatedCluster, call: Any) -> asyncio.Future[Any]:
         """Start a call, and return it when all replicas have applied a part of its deletion."""
-        task = asyncio.ensure_future(call)
+        task: asyncio.Future[Any] = asyncio.ensure_future(call)
         await asyncio.sleep(0.6)
         assert keyspace_on(cluster, cluster.leader(shard_in(cluster)).name).has_partial_revision
         assert not task.done()
