@@ -230,6 +230,9 @@ def build_storage(
     )
     pacer = _pacer(core, COMPACTION_SHARE)
     work_queue = WorkQueue(driver.loop, replica_set.meter, driver.fatal)
+    prefetcher = Prefetcher(
+        driver, env.store, replica_set.tables, replica_set.meter, work_queue, env.load_pages
+    )
     sweeper = Sweeper(
         driver, env.disk, env.store, env.store_worker, space, flusher, _pacer(core, SNAPSHOT_SHARE)
     )
@@ -248,12 +251,10 @@ def build_storage(
             read_worker=env.catch_up_worker,
         ),
         work_queue=work_queue,
-        prefetcher=Prefetcher(
-            driver, env.store, replica_set.tables, replica_set.meter, work_queue, env.load_pages
-        ),
+        prefetcher=prefetcher,
         sweeper=sweeper,
         compaction=Compaction(driver, env.disk, env.store, env.store_worker, space, flusher, sweeper, pacer),
-        shard_gc=ShardGc(driver, core.detector, space),
+        shard_gc=ShardGc(driver, core.detector, space, prefetcher, env.store.corrupt_shards),
         clock_bound=ClockBoundWriter(core.clock, driver, event_log),
         status=NodeStatus(replica_set.serving, env.store, driver, space, ticks, core.detector.degradation),
     )

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
+from typing import Final
 
 from kvapi.v1 import kv_pb2
 from kvcommon.keyspaces import prefix_of
@@ -46,6 +47,12 @@ CHANGES_WAIT: Seconds = 1.0
 """The longest time that a request for changes waits or searches before it reports how far it has come."""
 CHANGES_WAIT_MIN: Seconds = 0.05
 """A request waits for half of the time until its deadline. Without a minimum, a lock's waiter would spin."""
+LARGE_REVISION_SHARE: Final = 0.75
+"""The share of its time for which a request reads a large revision. The response must not be too late."""
+CHANGES_READ_AGAIN_MAX = 20_000
+"""A revision with more changes is reported as compacted if one request cannot read it."""
+ENVELOPE_SIZE_BYTES = 1024
+"""The most that a response adds to its events."""
 LISTED_PER_TURN = 2_000
 """The leases, or the keys of a lease, that a request lists before other work gets a turn."""
 SMALL_READ_WORK = 100
@@ -211,7 +218,10 @@ class Handlers:
         """Return the serialized events, and set the revision up to which they are complete."""
         assert response.header is not None
         loop = self.watches.loop
-        until = loop.time() + min(CHANGES_WAIT, max(CHANGES_WAIT_MIN, (context.deadline - loop.time()) / 2))
+        left = context.deadline - loop.time()
+        waits_until = loop.time() + min(CHANGES_WAIT, max(CHANGES_WAIT_MIN, left / 2))
+        reads_until = max(waits_until, loop.time() + left * LARGE_REVISION_SHARE)
+        size_max = limits.forwarded_response_size_bytes_max() - ENVELOPE_SIZE_BYTES
         while True:
             is_woken.clear()
             events = b""
@@ -221,8 +231,14 @@ class Handlers:
                     context.user, "changes", partial(self._read, watcher, context.long_wait)
                 )
             response.header.revision = revision
-            # The next request would begin a large revision again.
-            is_late = loop.time() >= (context.deadline if watcher.is_within_revision else until)
+            if context.hops and max(len(events), watcher.held_bytes) > size_max:
+                raise watcher.give_up(revision if events else revision + 1)
+            # The next request would begin a large revision again, and perhaps never finish it either.
+            until = reads_until if watcher.is_within_revision else waits_until
+            is_late = loop.time() >= until
+            if is_late and watcher.is_within_revision:
+                if watcher.is_before_large_revision(CHANGES_READ_AGAIN_MAX):
+                    raise watcher.give_up(revision + 1)
             if events or is_late or not (waits or watcher.has_backlog):
                 return events
             if watcher.is_readable:

@@ -19,7 +19,7 @@ from typing import Any, Final
 from kvcommon.keyspaces import prefix_of
 from kvnode import limits
 from kvnode.codec.messages import EtcdEvent, EtcdWatchResponse, KeyspaceChanges
-from kvnode.errors import KeyspaceError, KvnodeError, Overloaded
+from kvnode.errors import KeyspaceError, KvnodeError
 from kvnode.shard.event_buffer import ORDINAL_MAX, Position, position_after
 from kvnode.shard.keyspace.commands import DELETE_EVENT
 from kvnode.shard.keyspace.history import Keyspace
@@ -116,6 +116,7 @@ class KeyspaceWatcher:
         self._created = keyspace.info.created
         self._state = keyspace.info.state
         self._filter = watch_filter
+        self._user = user
         self.wake = wake
         self.staleness_max: Seconds = math.inf
         self.compacted = keyspace.info.compacted
@@ -153,6 +154,7 @@ class KeyspaceWatcher:
     def end(self, error: KvnodeError) -> None:
         """Make the next `read` raise `error`."""
         self._error = error
+        self._drop_parts()
         self.wake()
 
     # ---- reading -------------------------------------------------------------------------------------------
@@ -170,16 +172,29 @@ class KeyspaceWatcher:
         return self._parts is not None
 
     @property
+    def held_bytes(self) -> int:
+        """The size of the events that the watcher has read of a large revision."""
+        return 0 if self._parts is None else self._parts.size_bytes
+
+    @property
     def has_backlog(self) -> bool:
         """True if `read` has work to do now, or once its rows are loaded."""
         return self.is_readable or self._watchers.is_waiting_for_disk(self)
 
-    def is_before_large_revision(self) -> bool:
-        """Return True if the next revision is expensive to read, because it has many changes."""
+    def is_before_large_revision(self, changes: int = 0) -> bool:
+        """Return True if the next revision has more than `changes` changes, by default those of a batch."""
         keyspace = self._current_keyspace()
         if self._replica.installing or self.revision >= keyspace.info.revision:
             return False
-        return keyspace.change(self.revision + 1, EXAMINED_PER_BATCH_MAX) is not None
+        return keyspace.change(self.revision + 1, changes or EXAMINED_PER_BATCH_MAX) is not None
+
+    def give_up(self, revision: int) -> KeyspaceError:
+        """Return the error for a revision that no attempt could deliver. It makes the client list again."""
+        self.compacted = revision + 1
+        return KeyspaceError(
+            f"revision {revision} of keyspace {self._name} is too large for this watch; list the keys again",
+            kind="compacted",
+        )
 
     def read(self, budget: Budget) -> Changes | None:
         """Return the next events, or None if none are ready. Raise `KvnodeError` if the watch must end."""
@@ -195,6 +210,7 @@ class KeyspaceWatcher:
         is_buffered = self._may_read_buffer(keyspace)
         if self._parts is not None and self._parts.is_buffered != is_buffered:
             self._drop_parts()
+            self._position = NO_POSITION  # It lies within the revision, after the events that were dropped.
         ordinal = 0 if self._parts is None else self._parts.ordinal
         if is_buffered:
             cache: dict[Any, Any] = self._watchers.batch_cache
@@ -210,7 +226,7 @@ class KeyspaceWatcher:
             batch = self._read_history(keyspace, ordinal, budget)
         self._position = batch.position
         if batch.is_partial:
-            self._hold(keyspace, batch, is_buffered)
+            self._hold(batch, is_buffered)
             return None
         self._revision = max(self._revision, batch.revision)
         is_synced = self._revision >= keyspace.info.revision or self._position >= self._group.last
@@ -227,30 +243,33 @@ class KeyspaceWatcher:
         """Return True if the next revision is unfinished. A synced watcher would miss its earlier steps."""
         return keyspace.deletion is not None and self._revision == keyspace.info.revision
 
+    def _may_match(self, keyspace: Keyspace, revision: int) -> bool:
+        """Return False if the revision is a large deletion of other keys, and need not be read."""
+        first, after = keyspace.stepped_keys
+        end = self._filter.end
+        return revision != keyspace.stepped[0] or (
+            self._filter.start < after and (end is None or first < end)
+        )
+
     def _may_read_buffer(self, keyspace: Keyspace) -> bool:
         """Return True if the buffer has the next events, and no revision of several entries follows them."""
         stepped = keyspace.stepped[0] if keyspace.deletion is None else keyspace.info.revision + 1
         has_position = self._position != NO_POSITION and self._watchers.events.reaches(self._position)
         return has_position and self._revision + 1 >= stepped
 
-    def _hold(self, keyspace: Keyspace, part: Changes, is_buffered: bool) -> None:
+    def _hold(self, part: Changes, is_buffered: bool) -> None:
         """Keep a part of a large revision. All watchers of the replica share a limit on that memory."""
         parts = self._parts or _Parts(is_buffered)
         self._parts = parts
-        before = parts.size_bytes
         parts.add(part)
         parts.ordinal = part.ordinal
-        self._watchers.partial_bytes += parts.size_bytes - before
-        size_max = limits.KEYSPACE_RESPONSES_SIZE_BYTES_MAX
-        if parts.size_bytes > size_max:  # No attempt could succeed, so the client must list the keys again.
-            self.compacted = self._revision + 2
-            raise keyspace.compacted_error(self._revision + 1)
-        if self._watchers.partial_bytes > size_max:
-            raise Overloaded(f"the watches of a large revision hold more than {size_max} bytes; try again")
+        if parts.size_bytes > limits.KEYSPACE_RESPONSES_SIZE_BYTES_MAX:
+            raise self.give_up(self._revision + 1)
+        self._watchers.hold_parts(self, self._user, parts.size_bytes)
 
     def _drop_parts(self) -> None:
         if self._parts is not None:
-            self._watchers.partial_bytes -= self._parts.size_bytes
+            self._watchers.release_parts(self)
             self._parts = None
 
     def _current_keyspace(self) -> Keyspace:
@@ -278,6 +297,8 @@ class KeyspaceWatcher:
             if at - first >= EXAMINED_PER_BATCH_MAX and position & ORDINAL_MAX == 1:
                 batch.position = events.positions[at - 1]
                 batch.is_partial = position <= position_after(keyspace.stepped[1])
+                if not batch.is_partial:  # The last part of a large revision may have no matching event.
+                    batch.revision = max(batch.revision, keyspace.stepped[0])
                 return batch
             budget.left_us -= SKIP_US
             if not self._filter.has(events.keys[at]):
@@ -311,7 +332,8 @@ class KeyspaceWatcher:
         ):
             revision = batch.revision + 1
             count = len(batch.changes)
-            while (change := keyspace.change(revision, ordinal)) is not None:
+            may_match = self._may_match(keyspace, revision)
+            while may_match and (change := keyspace.change(revision, ordinal)) is not None:
                 if examined >= EXAMINED_PER_BATCH_MAX:
                     batch.is_partial = batch.revision == self._revision
                     batch.ordinal = ordinal

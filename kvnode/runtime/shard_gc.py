@@ -6,7 +6,7 @@ It also proposes the steps of the keyspaces' unfinished deletions.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import suppress
 from functools import partial
 
@@ -16,9 +16,12 @@ from kvnode.errors import CorruptRow
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import TICKS_PER_SECOND, Subsystem
+from kvnode.runtime.prefetch import Prefetch, Prefetcher
 from kvnode.runtime.space import Space
 from kvnode.shard.budget import delete_space
+from kvnode.shard.keyspace.deletion import verify_next_step
 from kvnode.shard.replica import Replica
+from kvnode.shard.row_spans import rows_of_step
 from kvnode.types import Shard
 
 
@@ -43,10 +46,20 @@ class StepWaiter:
 class ShardGc(Subsystem):
     """Proposes garbage collection in the shards that this node leads."""
 
-    def __init__(self, driver: Driver, detector: FailureDetector, space: Space) -> None:
+    def __init__(
+        self,
+        driver: Driver,
+        detector: FailureDetector,
+        space: Space,
+        prefetcher: Prefetcher,
+        corrupt_shards: Container[Shard],
+    ) -> None:
         self._driver = driver
         self._detector = detector
         self._space = space
+        self._prefetcher = prefetcher
+        self._corrupt_shards = corrupt_shards
+        self._prefetches: dict[Shard, Prefetch] = {}
         self._ticks = 0
         self._collecting: dict[Shard, None] = {}
 
@@ -62,7 +75,8 @@ class ShardGc(Subsystem):
         is_due = self._ticks % TICKS_PER_SECOND == 0 or space.wants_gc
         count_max = space.rows_per_shard_max(limits.GC_TOMBSTONES_MAX)
         for shard, replica in driver.replicas.items():
-            if replica.is_leader and replica.machine.keyspaces.by_name:
+            may_retry = is_due or shard not in self._corrupt_shards
+            if may_retry and replica.is_leader and replica.machine.keyspaces.by_name:
                 self._continue_deletions(shard)
         for shard, replica in driver.replicas.items():
             if is_due and replica.is_leader and space.has_too_many_responses(replica):
@@ -89,10 +103,29 @@ class ShardGc(Subsystem):
         replica = driver.replicas.get(shard)
         if replica is None or driver.out_of_space or self._space.is_flush_behind():
             return
-        if self._deletion_needs_gc(replica):
+        due = replica.deletions_due()
+        if not due or self._deletion_needs_gc(replica):
             return
-        if replica.maybe_continue_deletions(StepWaiter(partial(self._continue_deletions, shard))):
-            driver.wake(shard)
+        # The only intact copy of a shard could not apply a step with a corrupt row, nor any later entry.
+        verifies = shard in self._corrupt_shards or len(replica.raft.voters) == 1
+        if verifies and self._waits_for_disk(replica, list(due)):
+            return
+        for name, deletion in due.items():
+            with suppress(CorruptRow):
+                if verifies:
+                    verify_next_step(replica.machine, replica.machine.expiry, deletion)
+                replica.propose_step(name, StepWaiter(partial(self._continue_deletions, shard)))
+                driver.wake(shard)
+
+    def _waits_for_disk(self, replica: Replica, keyspaces: list[str]) -> bool:
+        """Return False if the rows of the next steps may be read now. Otherwise load them, and continue."""
+        if not self._prefetcher.is_cold:
+            return False
+        shard = replica.shard
+        if shard not in self._prefetches:
+            self._prefetches[shard] = Prefetch(self._prefetcher, partial(self._continue_deletions, shard))
+        rows = [row for name in keyspaces for row in rows_of_step(replica.machine, name)]
+        return not self._prefetches[shard].is_ready({shard: rows})
 
     def _deletion_needs_gc(self, replica: Replica) -> bool:
         """Return True if a deletion must wait, because more tombstones would use up the reserve."""

@@ -17,6 +17,7 @@ from kvnode.codec.messages import (
     CollectCommand,
     Command,
     KeyspaceCollectCommand,
+    KeyspaceDeletion,
     KeyspaceStepCommand,
     SequenceCommand,
     ShardAppend,
@@ -535,24 +536,22 @@ class Replica:
             self._history_collected_at = leader.propose(self.raft, commands) + len(commands) - 1
         return bool(commands)
 
-    def maybe_continue_deletions(self, waiter: object) -> bool:
-        """On the leader, propose the next step of each unfinished deletion, unless steps are in flight.
+    def deletions_due(self) -> dict[str, KeyspaceDeletion]:
+        """On the leader, return the unfinished deletions by keyspace, unless steps are in flight."""
+        due: dict[str, KeyspaceDeletion] = {}
+        if self.takes_proposals and self.applied >= self._deletions_continued_at:
+            for name, keyspace in self.machine.keyspaces.by_name.items():
+                if keyspace.deletion is not None:
+                    due[name] = keyspace.deletion
+        return due
 
-        Return True if there are new proposals. `waiter` receives the result of each.
-        """
-        if not self.takes_proposals or self.applied < self._deletions_continued_at:
-            return False
-        proposals: list[tuple[object, bytes]] = []
-        for name, keyspace in self.machine.keyspaces.by_name.items():
-            if keyspace.deletion is not None:
-                step = KeyspaceStepCommand(keyspace=name)
-                command = Command(hlc=self.clock(), keyspace_step=step, age_ms=self.lease_time_ms())
-                command.space_allowance = self.space_allowance
-                proposals.append((waiter, command.encode()))
-        if proposals:
-            self.propose(proposals)
-            self._deletions_continued_at = self.raft.log.last_index
-        return bool(proposals)
+    def propose_step(self, keyspace: str, waiter: object) -> None:
+        """Propose the next step of one of `deletions_due`. `waiter` receives the result."""
+        step = KeyspaceStepCommand(keyspace=keyspace)
+        command = Command(hlc=self.clock(), keyspace_step=step, age_ms=self.lease_time_ms())
+        command.space_allowance = self.space_allowance
+        self.propose([(waiter, command.encode())])
+        self._deletions_continued_at = self.raft.log.last_index
 
     def ready(self, now: Seconds) -> Ready:
         """Apply committed entries, and return all work that has become due since the last call."""

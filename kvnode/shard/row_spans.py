@@ -13,6 +13,7 @@ from kvnode.protocol.two_phase_commit.messages import txn_of
 from kvnode.shard.evaluate import prefix_interval, written_keys
 from kvnode.shard.expiry import EXPIRING, LEASED
 from kvnode.shard.growth import part_of
+from kvnode.shard.keyspace.deletion import ranges_of_next_step
 from kvnode.shard.keyspace.history import DROPPING
 from kvnode.shard.keyspace.leases import lease_name
 from kvnode.shard.keyspace.requests import Footprint, operations_of
@@ -49,7 +50,7 @@ def rows_of(machine: StateMachine, command: Command) -> RowSet:
         start = max(deletion.prefix, deletion.start)
         return [data_span(start, prefix_interval(deletion.prefix).end, deletion.limit, limits.STEP_WORK_MAX)]
     if command.keyspace_step is not None:
-        return _rows_of_step(machine, command.keyspace_step.keyspace)
+        return rows_of_step(machine, command.keyspace_step.keyspace)
     if command.decide is not None:
         return _rows_of_commit(machine, command.decide.transaction)
     if command.resolve is not None:
@@ -108,15 +109,17 @@ def _rows_of_keyspace_write(machine: StateMachine, request: KeyspaceRequest) -> 
     return rows
 
 
-def _rows_of_step(machine: StateMachine, name: str) -> RowSet:
+def rows_of_step(machine: StateMachine, name: str) -> RowSet:
+    """Return the rows of the next step of a keyspace's deletion."""
     keyspace = machine.keyspaces.by_name.get(name)
     deletion = None if keyspace is None else keyspace.deletion
     if deletion is None:
         return []
-    left = deletion.ranges[deletion.finished_ranges]
+    ranges = ranges_of_next_step(deletion)
     work_max = limits.KEYSPACE_DELETE_WORK_MAX
     if not deletion.lease:
-        return [data_span(left.start, left.end, work_max, work_max)]
+        return [data_span(each.start, each.end, work_max, work_max) for each in ranges]
+    left = ranges[0]
     lease = _numbered(LEASED, deletion.lease)
     return [_index(lease + left.start, lease + left.end, 1 + work_max // 5)]
 

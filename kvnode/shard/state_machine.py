@@ -95,7 +95,7 @@ from kvnode.shard.event_buffer import EventBuffer, Source
 from kvnode.shard.expiry import REVOKED, Due, Expiry
 from kvnode.shard.keyspace import commands as keyspace_commands
 from kvnode.shard.keyspace.commands import KeyspaceEntry
-from kvnode.shard.keyspace.deletion import final_response, next_step
+from kvnode.shard.keyspace.deletion import RANGE_COST, final_response, next_step
 from kvnode.shard.keyspace.history import ACTIVE, Keyspace, Keyspaces
 from kvnode.shard.keyspace.leases import etcd_id_of, split_lease_name
 from kvnode.shard.leases import lease_id
@@ -140,6 +140,8 @@ _KEPT_VALUES_SIZE_BYTES_MAX: Final = 4096
 """A prepared transaction keeps the versions that it has read for its commit, unless they are larger."""
 _ENTRY_COST: Final = 10
 """Decoding and dispatching a small entry takes about as long as reading this many rows."""
+_LOCKS_SEARCHED_MAX: Final = 1_000
+"""A shard with more locks does not find out which of them concern a large lease, which therefore waits."""
 _U64: Final = struct.Struct(">Q")
 _hash: Final[Callable[[bytes, int], int]] = xxhash.xxh3_64_intdigest
 
@@ -719,13 +721,29 @@ class StateMachine:
             self.expiry.names.remove(lease)  # There are no revisions, so it ends in batches like any lease.
             return
         end = keyspace.end
-        if not locks.is_locked(prefix) and not locks.read_keys_within(Interval(start, end)):
+        if not locks.is_locked(prefix) and not self._may_have_readers(lease, start, end):
             ranges = [KeyspaceDeletedRange(start=start, end=end)]
             cause = self.expiry.leases.ending.get(lease, REVOKED)
             self.begin_deletion(
                 keyspace,
                 KeyspaceDeletion(index=index, ranges=ranges, lease=lease, cause=cause, start=start, end=end),
             )
+
+    def _may_have_readers(self, lease: int, start: bytes, end: bytes) -> bool:
+        """Return True if a transaction may have read one of the lease's keys in [start, end)."""
+        locks = self.transactions.locks
+        if not locks.read_keys_within(Interval(start, end)):
+            return False
+        if locks.count > _LOCKS_SEARCHED_MAX:
+            return True
+        self.meter.total += RANGE_COST * locks.count
+        for txn in self.transactions.prepared:
+            held = locks.held(txn)
+            for locked in [*held.ranges, *[Interval(key, key + b"\0") for key in held.reads]]:
+                first = next(self.expiry.keys_of(lease, max(locked.start, start)), end)
+                if first < end and locked.holds(first):
+                    return True
+        return False
 
     def _on_step(self, index: Index, now: Hlc, name: str) -> None:
         keyspace = self.keyspaces.by_name.get(name)
@@ -735,7 +753,7 @@ class StateMachine:
         request = deletion.request
         writer = b"" if request is None or deletion.lease else request.session
         self.events.source = Source(deletion.cause, "", "", writer)
-        items = next_step(self, self.expiry, deletion)
+        items = next_step(self, self.expiry, self.space, deletion)
         for key, old in items:
             if deletion.lease and not self.blocked_writes.at_key(key):
                 self._expire_key(index, key, old)

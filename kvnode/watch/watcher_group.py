@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from kvnode import limits
-from kvnode.errors import KvnodeError
+from kvnode.errors import KvnodeError, Overloaded
 from kvnode.protocol.two_phase_commit.locks import Interval
 from kvnode.runtime.prefetch import Prefetch, Prefetcher
 from kvnode.shard.event_buffer import Position, last_complete_index, position_after
@@ -107,8 +107,9 @@ class WatcherGroup:
         """The watchers whose next event follows the vote of a transaction that is not resolved yet, or
         belongs to an unfinished deletion.
         """
-        self.partial_bytes = 0
-        """The size of the events that etcd's watchers hold while they read the rest of a large revision."""
+        self._parts: dict[Member, tuple[str, int]] = {}
+        """The user and the held bytes of each watcher that is within a large revision, oldest first."""
+        self._parts_size_bytes = 0
         self._releases = replica.machine.transactions.releases
         self._keyspaces: dict[tuple[str, Hlc], tuple[int, int]] = {}
         """The state and the revision as of `applied` of each keyspace, by name and creation time."""
@@ -151,6 +152,29 @@ class WatcherGroup:
     def is_waiting_for_disk(self, watcher: Member) -> bool:
         """Return True while the rows of `waits_for_disk` are being loaded."""
         return watcher in self._prefetches and self._prefetches[watcher].is_running
+
+    def hold_parts(self, watcher: Member, user: str, size_bytes: int) -> None:
+        """Record the size of the events that a watcher of etcd's API holds until it has read a revision.
+
+        Above the limit, the newest watchers of the user who holds the most are ended. The oldest ones
+        therefore finish, and one user's stalled streams do not end the watches of another.
+        """
+        self._parts_size_bytes += size_bytes - self._parts.get(watcher, (user, 0))[1]
+        self._parts[watcher] = (user, size_bytes)
+        size_max = limits.KEYSPACE_RESPONSES_SIZE_BYTES_MAX
+        if self._parts_size_bytes <= size_max:
+            return
+        by_user: dict[str, int] = {}
+        for owner, held_bytes in self._parts.values():
+            by_user[owner] = by_user.get(owner, 0) + held_bytes
+        most = max(by_user.values())
+        for holder, (owner, held_bytes) in list(self._parts.items())[::-1]:
+            if self._parts_size_bytes > size_max and held_bytes and by_user[owner] == most:
+                holder.end(Overloaded(f"the watches of a large revision exceed {size_max} bytes; try again"))
+
+    def release_parts(self, watcher: Member) -> None:
+        """Undo `hold_parts`. A watcher must also call this when it is ended."""
+        self._parts_size_bytes -= self._parts.pop(watcher, ("", 0))[1]
 
     def leave(self, watcher: Member, group: FilterGroup) -> None:
         """Remove a watcher, and its group if that becomes empty."""

@@ -14,6 +14,7 @@ Invariant 36: a deletion in steps is one atomic change.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 from kvnode import limits
 from kvnode.codec.messages import (
@@ -30,43 +31,57 @@ from kvnode.codec.messages import (
     KeyspaceResponse,
 )
 from kvnode.invariant import invariant
-from kvnode.shard.budget import DELETES_WITHOUT_SPACE, Budget, delete_space, write_cost
+from kvnode.shard.budget import DELETES_WITHOUT_SPACE, Budget, SpaceAllowance, delete_space, write_cost
 from kvnode.shard.expiry import Expiry
 from kvnode.shard.keyspace.history import Keyspace, history_space
 from kvnode.shard.keyspace.requests import Footprint, operations_of
 from kvnode.shard.keyspace.view import Item, Rows
+from kvnode.shard.version import Version
+
+RANGE_COST: Final = 5
+"""Starting the scan of a range takes about as long as reading this many rows."""
 
 
-def next_step(rows: Rows, expiry: Expiry, deletion: KeyspaceDeletion) -> list[Item]:
-    """Return the keys that the next step deletes, and advance the deletion past them.
-
-    The keys are from one range, because a later range may overlap it.
-    """
-    current = deletion.ranges[deletion.finished_ranges]
+def next_step(rows: Rows, expiry: Expiry, space: SpaceAllowance, deletion: KeyspaceDeletion) -> list[Item]:
+    """Return the keys that the next step deletes, and advance the deletion past them."""
     budget = Budget(rows.meter, limits.KEYSPACE_DELETE_WORK_MAX)
-    items: list[Item] = []
-    tombstone_bytes = history_bytes = 0
-    rest = current.end
+    found: dict[bytes, Version] = {}
+    history_bytes = 0
     is_first = True
-    for key, version in _rows_of(rows, expiry, deletion.lease, current):
-        if version.value is not None:
-            history_bytes += history_space(key, version)
-        space_bytes = delete_space(key, len(items) > 0 and not deletion.lease)
-        has_space = rows.space.fits(tombstone_bytes + space_bytes + history_bytes)
-        if (budget.left < 0 and not is_first) or (len(items) >= DELETES_WITHOUT_SPACE and not has_space):
-            rest = key
-            break
-        is_first = False
-        if version.value is not None:
-            budget.reserve(write_cost(key, 0, version))
-            tombstone_bytes += space_bytes
-            items.append((key, version))
-    rows.space.total += tombstone_bytes
-    current.start = rest
-    current.deleted += len(items)
-    if rest == current.end:
+    while deletion.finished_ranges < len(deletion.ranges) and budget.left >= 0:
+        current = deletion.ranges[deletion.finished_ranges]
+        count_before = len(found)
+        for key, version in _rows_of(rows, expiry, deletion.lease, current):
+            is_live = version.value is not None and key not in found  # The ranges may overlap.
+            if is_live:
+                history_bytes += history_space(key, version)
+            space_bytes = delete_space(key, len(found) > count_before and not deletion.lease)
+            has_space = len(found) < DELETES_WITHOUT_SPACE or space.fits(space_bytes + history_bytes)
+            if (budget.left < 0 and not is_first) or not has_space:
+                current.start = key
+                return list(found.items())
+            is_first = False
+            if is_live:
+                budget.reserve(write_cost(key, 0, version))
+                space.total += space_bytes
+                found[key] = version
+                current.deleted += 1
+        current.start = current.end
         deletion.finished_ranges += 1
-    return items
+        rows.meter.total += RANGE_COST
+    return list(found.items())
+
+
+def verify_next_step(rows: Rows, expiry: Expiry, deletion: KeyspaceDeletion) -> None:
+    """Read the rows that the next step may read. Raise `CorruptRow` if one of them is corrupt."""
+    ranges = [KeyspaceDeletedRange(start=each.start, end=each.end) for each in ranges_of_next_step(deletion)]
+    next_step(rows, expiry, SpaceAllowance(0), KeyspaceDeletion(ranges=ranges, lease=deletion.lease))
+
+
+def ranges_of_next_step(deletion: KeyspaceDeletion) -> list[KeyspaceDeletedRange]:
+    """Return the ranges that the next step can reach."""
+    first = deletion.finished_ranges
+    return deletion.ranges[first : first + 1 + limits.KEYSPACE_DELETE_WORK_MAX // RANGE_COST]
 
 
 def _rows_of(rows: Rows, expiry: Expiry, lease: int, left: KeyspaceDeletedRange) -> Iterator[Item]:

@@ -55,7 +55,7 @@ from kvnode.shard.budget import (
 from kvnode.shard.evaluate import Write
 from kvnode.shard.expiry import Expiry
 from kvnode.shard.keyspace.deletion import executed_deletes, outer_header
-from kvnode.shard.keyspace.history import Keyspace
+from kvnode.shard.keyspace.history import Keyspace, history_space
 from kvnode.shard.keyspace.leases import usable_lease
 from kvnode.shard.keyspace.requests import NO_END, KeyRanges, bounds_of
 from kvnode.shard.keyspace.view import SLICE_COST, Item, Overlay, Rows, View, live
@@ -116,6 +116,8 @@ class Evaluation:
         """The space that the tombstones of the writes need."""
         self._deletes = 0
         self._delete_work = 0
+        self._seen_space_bytes = 0
+        """The space for the tombstones and the history of the keys that the deletes have seen."""
         self.deferred: list[KeyspaceDeletedRange] = []
         """The ranges of the deletes that are not in `writes`. Their results are empty."""
         self._deferred_keys: KeyRanges | None = None
@@ -302,6 +304,12 @@ class Evaluation:
         left = self._budget.left
         items = None if self.deferred else self._keys_to_delete(delete)
         if items is None:
+            if delete.prev_kv and not self._rows.space.fits(self._seen_space_bytes):
+                raise KeyspaceError(
+                    "the store is too full to keep the deleted keys of a large range; nothing was written. "
+                    "Leave out prev_kv, or split the range",
+                    kind="too_much_work",
+                )
             start, end = bounds_of(self._keyspace.prefix, delete.key, delete.range_end)
             self.deferred.append(KeyspaceDeletedRange(start=start, end=end))
             self._deferred_keys = self._deferred_keys or KeyRanges()
@@ -329,7 +337,9 @@ class Evaluation:
         while not view.is_done:
             for key, old in view.read(UNLIMITED):
                 budget.reserve(write_cost(key, 0, old))
-                space_bytes += delete_space(key, len(items) > 0)
+                tombstone_bytes = delete_space(key, len(items) > 0)
+                space_bytes += tombstone_bytes
+                self._seen_space_bytes += tombstone_bytes + history_space(key, old)
                 items.append((key, old))
                 if delete.prev_kv:
                     size_bytes += ITEM_OVERHEAD_BYTES + len(key) + len(old.value or b"")

@@ -131,6 +131,8 @@ class Keyspace:
 
         This is not replicated state. It tells watchers that the events of a revision span several entries.
         """
+        self.stepped_keys = (b"", b"")
+        """The start and the end of the keys that this revision has changed."""
 
     def retain(self, wanted: KeyspaceRetention) -> None:
         """Change the retention settings that are not 0 in `wanted`."""
@@ -242,9 +244,11 @@ class Keyspace:
 
     def finish_deletion(self, index: Index) -> None:
         """Make the changes of the deletion visible. `index` is that of its last step."""
-        if self.has_partial_revision:
+        deletion = self.deletion
+        if deletion is not None and deletion.changes:
             self.info.revision += 1
             self.stepped = (self.info.revision, index)
+            self.stepped_keys = (deletion.start, deletion.end)
         self.deletion = None
         self._table.delete(DELETION + self.info.name.encode())
 

@@ -10,14 +10,30 @@ import pytest
 from kvapi.v1 import etcd_pb2 as pb
 from kvclient import AsyncClient
 from kvnode import limits
+from kvnode.codec.messages import KeyspaceChanges, KeyspaceDeletion
+from kvnode.errors import Overloaded
+from kvnode.etcd import handlers, watcher
 from kvnode.etcd import watch as etcd_watch
-from kvnode.etcd import watcher
 from kvnode.membership.unsafe_recovery import force_new_cluster, read_survivor
 from kvnode.runtime.shard_gc import ShardGc
+from kvnode.runtime.work_queue import WorkQueue
 from kvnode.shard.keyspace import evaluate, view
+from kvnode.shard.row_layout import DATA
 from kvnode.storage.wal import Wal
+from kvnode.watch.event_batch import Budget
+from kvnode.watch.watcher_group import WatcherGroup
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
-from tests.sim.directed.etcd.caller import ALL, PREFIX, Caller, EtcdError, create, keyspace_on, shard_in
+from tests.sim.directed.etcd.caller import (
+    ALL,
+    NAME,
+    PREFIX,
+    Caller,
+    EtcdError,
+    Stream,
+    create,
+    keyspace_on,
+    shard_in,
+)
 from tests.sim.directed.etcd.test_keyspace_backups import salvaged
 from tests.sim.directed.etcd.test_keyspace_replicas import flush, without_replica
 from tests.sim.machine import EPOCH_MS
@@ -279,3 +295,141 @@ def test_forced_cluster_finishes_the_deletion_without_its_history(steps: Steps) 
 
     with checker_disabled():  # The recovery loses committed entries on purpose.
         in_cluster(test, nodes=3)
+
+
+async def watch_of(etcd: Caller, **fields: Any) -> Stream:
+    """Open a stream with one watch of a key or a range."""
+    stream = etcd.stream("Watch")
+    stream.send(pb.EtcdWatchRequest(create_request=pb.EtcdWatchCreateRequest(**fields)))
+    assert (await stream.next()).created
+    return stream
+
+
+def local_watcher(cluster: SimulatedCluster, user: str = "", **fields: Any) -> watcher.KeyspaceWatcher:
+    """Return a watcher on n1 that starts at `REVISION`, and reads only when the test asks it to."""
+    group = cluster.node("n1").serving.watches.watcher_group(shard_in(cluster))
+    assert group is not None
+    watch_filter = watcher.filter_of(NAME, KeyspaceChanges(**fields))
+    return watcher.KeyspaceWatcher(group, keyspace_on(cluster), watch_filter, REVISION, lambda: None, user)
+
+
+def next_batch(reader: watcher.KeyspaceWatcher) -> watcher.Changes:
+    """Read until there are events."""
+    batch = next(filter(None, (reader.read(Budget()) for _ in KEYS)), None)
+    assert batch is not None
+    return batch
+
+
+@on_simulated_cluster(nodes=1)
+async def test_watcher_passes_the_revision_although_its_last_part_has_no_events(
+    cluster: SimulatedCluster, kv: AsyncClient, steps: Steps
+) -> None:
+    """It would otherwise get the deletion again from the history, or from another replica."""
+    etcd = await filled(cluster)
+    reader = local_watcher(cluster, key=KEYS[0])
+    steps.is_paused = False
+    await etcd.call("DeleteRange", **RANGE)
+    await etcd.put(KEYS[0])
+    batch = next_batch(reader)
+    assert (len(batch.data()) > 0, reader.revision) == (True, REVISION)
+    reader.close()
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster(nodes=1)
+async def test_watcher_that_has_dropped_its_parts_starts_the_revision_again(
+    cluster: SimulatedCluster, kv: AsyncClient, steps: Steps, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A second deletion sends the watcher to the history, and ends without a change before that is loaded."""
+    etcd = await filled(cluster)
+    reader = local_watcher(cluster, **RANGE)
+    steps.is_paused = False
+    await etcd.call("DeleteRange", **RANGE)
+    assert (reader.read(Budget()), reader.is_within_revision) == (None, True)
+    with monkeypatch.context() as patch:
+        patch.setattr(keyspace_on(cluster), "deletion", KeyspaceDeletion())
+        patch.setattr(WatcherGroup, "waits_for_disk", lambda *_: True)
+        assert reader.read(Budget()) is None
+    batch = next_batch(reader)
+    assert_whole_deletion(pb.EtcdWatchResponse.FromString(batch.data()))
+    reader.close()
+
+
+@on_simulated_cluster(nodes=1)
+async def test_stalled_watchers_of_one_user_do_not_end_those_of_another(
+    cluster: SimulatedCluster, kv: AsyncClient, steps: Steps, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    etcd = await filled(cluster)
+    stalled = [local_watcher(cluster, "mallory", **RANGE) for _ in range(4)]
+    reader = local_watcher(cluster, "alice", **RANGE)
+    steps.is_paused = False
+    await etcd.call("DeleteRange", **RANGE)
+    monkeypatch.setattr(limits, "KEYSPACE_RESPONSES_SIZE_BYTES_MAX", 1_500)
+    for each in stalled * 6:
+        assert each.read(Budget()) is None
+    batch = next_batch(reader)
+    assert_whole_deletion(pb.EtcdWatchResponse.FromString(batch.data()))
+    with pytest.raises(Overloaded):
+        stalled[-1].read(Budget())
+    assert stalled[0].is_within_revision
+    for each in [reader, *stalled]:
+        each.close()
+
+
+@pytest.mark.parametrize("limit", ["size", pytest.param("time", marks=pytest.mark.interpreted)])
+@on_simulated_cluster(nodes=4)
+async def test_watch_that_cannot_be_relayed_is_told_to_list_again(
+    cluster: SimulatedCluster, kv: AsyncClient, steps: Steps, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    """The watch of a key outside the deleted range need not read the revision, and continues."""
+    remote = await filled(cluster, without_replica(cluster))
+    watch = await remote.watch()
+    other = await watch_of(remote, key=b"other")
+    delete = await steps.begin(cluster, remote.call("DeleteRange", **RANGE))
+    await asyncio.sleep(handlers.CHANGES_WAIT)
+    if limit == "size":
+        monkeypatch.setattr(handlers, "ENVELOPE_SIZE_BYTES", limits.forwarded_response_size_bytes_max() - 200)
+    else:
+        run = WorkQueue.run
+
+        async def run_slowly(queue: WorkQueue, user: str, kind: str, work: Any) -> Any:
+            await asyncio.sleep(limits.REQUEST_TIMEOUT_S_DEFAULT / 9 if kind == "changes" else 0)
+            return await run(queue, user, kind, work)
+
+        monkeypatch.setattr(WorkQueue, "run", run_slowly)
+        monkeypatch.setattr(handlers, "CHANGES_READ_AGAIN_MAX", 10)
+    steps.is_paused = False
+    await delete
+    response = await watch.next()
+    assert (response.canceled, response.compact_revision) == (True, REVISION + 1)
+    assert await other.revisions(await remote.put(b"other")) == [REVISION + 1]
+
+
+@on_simulated_cluster(nodes=1)
+async def test_corrupt_row_stops_the_deletion_but_not_the_only_replica(
+    cluster: SimulatedCluster, kv: AsyncClient, steps: Steps
+) -> None:
+    etcd = await filled(cluster)
+    delete = await steps.begin(cluster, etcd.call("DeleteRange", **RANGE))
+    await flush(cluster, "n1")
+    cluster.nodes["n1"].store.corrupt(shard_in(cluster), DATA + PREFIX + KEYS[30])
+    steps.is_paused = False
+    with pytest.raises(EtcdError, match=TIMED_OUT):
+        await delete
+    await kv.put("native", b"v")
+    assert await kv.get("native") is not None
+    assert keyspace_on(cluster).has_partial_revision
+
+
+@on_simulated_cluster()
+async def test_deletion_finishes_although_a_step_finds_a_corrupt_row_on_the_leader(
+    cluster: SimulatedCluster, kv: AsyncClient, steps: Steps
+) -> None:
+    etcd = await filled(cluster, "n2")
+    delete = await steps.begin(cluster, etcd.call("DeleteRange", **RANGE))
+    await flush(cluster, *cluster.nodes)
+    cluster.nodes["n1"].store.corrupt(shard_in(cluster), DATA + PREFIX + KEYS[32])
+    steps.is_paused = False
+    assert (await delete).deleted == len(KEYS)
+    await cluster.until(lambda: cluster.node("n1").peers.scrubber.repaired, within=10)
+    assert keys_of((await Caller(cluster).list(serializable=True)).kvs) == [b"other"]

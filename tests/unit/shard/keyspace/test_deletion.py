@@ -236,3 +236,41 @@ def test_key_ranges_are_the_union_of_their_ranges() -> None:
         for key in range(12):
             assert ranges.holds(bytes([key])) == (key in held)
             assert ranges.skip(bytes([key]))[0] == min(set(range(key, 13)) - held)
+
+
+def test_step_deletes_several_small_ranges(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The keyspace would otherwise be locked for a round of Raft for each delete of a transaction."""
+    m = filled()
+    monkeypatch.setattr(limits, "KEYSPACE_DELETE_WORK_MAX", 100)
+    assert m.change(txn={"success": [delete_op(key=key) for key in KEYS]}) == Unfinished(NAME)
+    first = m.applied
+    m.finish_deletion()
+    assert (m.keys, m.applied - first <= 3) == (0, True)
+
+
+@pytest.mark.parametrize(
+    ("reads", "waits"),
+    [
+        (part(get(PREFIX + b"a"), get(PREFIX + b"k20+"), ranged(PREFIX + b"z")), False),
+        (part(get(PREFIX + b"a"), ranged(PREFIX + b"k3")), True),
+    ],
+)
+def test_expired_lease_waits_only_for_readers_of_its_keys(
+    m: KeyspaceMachine, reads: Any, waits: bool
+) -> None:
+    """Overlapping transactions that read other keys would otherwise keep its keys forever."""
+    m.prepare(txn(1), reads)
+    m.expire(10_000)
+    m.finish_deletion()
+    assert m.keys == (len(KEYS) if waits else 0)
+
+
+@pytest.mark.parametrize("is_second", [False, True])
+def test_delete_is_refused_if_the_history_has_no_room_for_its_first_deleted_keys(
+    m: KeyspaceMachine, is_second: bool
+) -> None:
+    m.set(KEYS[0], bytes(100_000))
+    deletes = [delete_op(key=b"k", range_end=b"k20")] * is_second + [delete_op(**ALL, prev_kv=True)]
+    refusal = send(m, 50_000, txn={"success": deletes})
+    assert isinstance(refusal, KeyspaceError)
+    assert ("prev_kv" in refusal.message, m.keyspace.deletion, m.keys) == (True, None, len(KEYS))
