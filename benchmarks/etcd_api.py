@@ -2,7 +2,8 @@
 
 The workloads are the core workloads of `make bench`. The exit code is 1 if the geometric mean of the
 throughput ratios is below 1, or if a workload is below 0.6. With `--disk`, the script overwrites 1,000 keys a
-million times instead, and shows how the disk use of both systems grows.
+million times instead, and shows how the disk use of both systems grows. With `--past`, it lists 2,000 keys in
+pages at a revision that 50,000 changes have followed, and compares the CPU time.
 
 Example:
     make bench ARGS="etcd-api"
@@ -15,11 +16,13 @@ import statistics
 import sys
 from contextlib import closing
 from dataclasses import replace
+from typing import Any
 
-from benchmarks.measure import machine, verdict
+from benchmarks.measure import machine, process_cpu_s, verdict
 from benchmarks.rounds import Clusters, measure_workload
 from benchmarks.systems import PUT_STRONG, Etcd, KvnodeKeyspace, System, etcd_program
 from benchmarks.workloads import VALUE, WORKLOADS
+from kvapi.v1 import etcd_pb2 as pb
 
 DEFAULTS = {"rounds": 3, "seconds": 2.0}
 MEAN_RATIO_MIN = 1.0
@@ -27,6 +30,18 @@ RATIO_MIN = 0.6
 OVERWRITES = 1_000_000
 GROWTH_MAX = 1.1
 """Disk use has levelled off if the last quarter of the overwrites raises it by less than this factor."""
+LISTED_KEYS = 2_000
+PAGE_KEYS = 100
+LISTS = 20
+"""The lists of one measurement. The CPU time of a process has a resolution of 10 ms."""
+LATER_CHANGES = 50_000
+PAST_COST_MAX = 3.0
+LATER_KEYS = {
+    "none": [],
+    "other keys": [b"events/%d" % number for number in range(1_000)],
+    "the listed keys": [b"pods/%05d" % number for number in range(LISTED_KEYS)],
+}
+"""The keys that change after the revision of the list, in the order of the measurements."""
 
 
 def compare_throughput(clusters: Clusters, only: str, rounds: int, seconds: float) -> int:
@@ -74,9 +89,56 @@ def disk_use_mib(system: System) -> list[float]:
     return sizes
 
 
+def past_list_costs_ms(system: System) -> list[float]:
+    """Return the leader's CPU time for one list after each kind of change in `LATER_KEYS`."""
+    [address] = system.leaders([b"pods/"]).values()
+    pid = system.pids[system.addresses.index(address)]
+    with system.channel(address) as channel:
+        txn = channel.unary_unary(
+            "/etcdserverpb.KV/Txn", pb.EtcdTxnRequest.SerializeToString, pb.EtcdTxnResponse.FromString
+        )
+        read = channel.unary_unary(
+            "/etcdserverpb.KV/Range", pb.EtcdRangeRequest.SerializeToString, pb.EtcdRangeResponse.FromString
+        )
+
+        def write(keys: list[bytes], count: int) -> int:
+            puts: list[Any] = [{"request_put": {"key": key, "value": VALUE}} for key in keys]
+            revision = 0
+            for first in range(0, count if keys else 0, PAGE_KEYS):
+                request = pb.EtcdTxnRequest(success=puts[first % len(keys) :][:PAGE_KEYS])
+                revision = txn(request, timeout=60).header.revision
+            return revision
+
+        revision = write(LATER_KEYS["the listed keys"], LISTED_KEYS)
+        costs = []
+        for keys in LATER_KEYS.values():
+            write(keys, LATER_CHANGES)
+            before_s = process_cpu_s(pid)
+            for _ in range(LISTS):
+                request = pb.EtcdRangeRequest(
+                    key=b"pods/", range_end=b"pods0", limit=PAGE_KEYS, revision=revision
+                )
+                while (page := read(request, timeout=60)).more:
+                    request.key = page.kvs[-1].key + b"\0"
+            costs.append((process_cpu_s(pid) - before_s) * 1000 / LISTS)
+    return costs
+
+
+def compare_past_reads(clusters: Clusters) -> int:
+    """Print a row for each kind of later change, and return the exit code."""
+    ours, theirs = (past_list_costs_ms(clusters.get(name)) for name in ("keyspace", "etcd"))
+    print("| Later changes | Ratio | CPU ms per list, kvnode | CPU ms per list, etcd |")
+    print("|---|---|---|---|")
+    ratios = [one / other for one, other in zip(ours, theirs, strict=True)]
+    for name, ratio, one, other in zip(LATER_KEYS, ratios, ours, theirs, strict=True):
+        print(f"| {name} | ×{ratio:.2f} | {one:.1f} | {other:.1f} |")
+    return verdict({f"no list costs more than ×{PAST_COST_MAX} of etcd's": max(ratios) <= PAST_COST_MAX})
+
+
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--only", default="", help="run only the workloads whose name contains this text")
     parser.add_argument("--disk", action="store_true", help="measure the disk use instead of the throughput")
+    parser.add_argument("--past", action="store_true", help="measure lists at a past revision instead")
 
 
 def main(options: argparse.Namespace) -> int:
@@ -85,6 +147,8 @@ def main(options: argparse.Namespace) -> int:
     print(machine())
     if not options.disk:
         with closing(Clusters(options.python, etcd)) as clusters:
+            if options.past:
+                return compare_past_reads(clusters)
             return compare_throughput(clusters, options.only, options.rounds, options.seconds)
     with KvnodeKeyspace(options.python) as keyspace:
         sizes = disk_use_mib(keyspace)

@@ -212,7 +212,8 @@ for locks.
 REQUEST_TIMEOUT_S_DEFAULT: Final = 10.0
 """The timeout of requests that have no deadline."""
 
-PEER_MESSAGE_SIZE_BYTES_MAX: Final = 16 * 1024 * 1024
+PEER_MESSAGE_SIZE_BYTES_MAX: Final = 24 * 1024 * 1024
+"""It fits two of a keyspace's largest values, because a row of its history and an event are never split."""
 RELAY_MESSAGE_SIZE_BYTES = 1024 * 1024
 """A relay message takes no further calls or results once it has this size."""
 RELAY_CALL_OVERHEAD_BYTES: Final = 128
@@ -344,12 +345,18 @@ EXPIRE_MAX = 256
 """The leases and keys that one log entry expires. This bounds the time to apply the entry."""
 
 KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX = 3 * 1024 * 1024
-"""The keys and values in the response to a write in a keyspace, which is stored for retries."""
+"""The keys and values in the response to a write in a keyspace, which is stored for retries.
+
+A keyspace that raises its limit on the size of requests raises this one by as much.
+"""
 KEYSPACE_LEASE_KEYS_LISTED_MAX = 100_000
 KEYSPACE_RESPONSES_SIZE_BYTES_MAX = 512 * 1024 * 1024
 """The size of a response to a read of a keyspace. Reads wait while unfinished ones exceed it together."""
 KEYSPACE_FURTHER_RANGES_SIZE_BYTES_MAX = 8 * 1024 * 1024
 """The results of an etcd transaction without its largest one. It may read the same keys many times."""
-KEYSPACE_OPERATIONS_MAX: Final = 4_096
-"""The operations of an etcd transaction in all its branches, at any depth."""
+KEYSPACE_REQUEST_SIZE_BYTES_MAX: Final = 11 * 1024 * 1024
+KEYSPACE_REQUEST_PARTS_MAX: Final = 51_000
+"""These replace the limits of native requests. They fit the ceilings of `kvcommon.keyspaces`."""
+KEYSPACE_INDEXES_SIZE_BYTES_MAX = 64 * 1024 * 1024
+"""The indexes of the histories of all keyspaces on one node. Reads scan the changes that do not fit."""
 KEYSPACE_LEASE_TTL_S_MAX: Final = 9_000_000_000

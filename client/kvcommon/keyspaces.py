@@ -11,6 +11,9 @@ from typing import Final
 KEY_PREFIX: Final = b"etcd/{"
 NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 NAME_RULE: Final = 'use 1 to 63 letters, digits, "_", "." and "-", and start with a letter or a digit'
+TXN_OPERATIONS_CEILING: Final = 10_000
+REQUEST_SIZE_BYTES_CEILING: Final = 10 * 1024 * 1024
+"""The highest values of a keyspace's `--max-txn-ops` and `--max-request-bytes`."""
 
 
 def prefix_of(name: str) -> bytes:

@@ -200,7 +200,8 @@ class Batch(Operation):
         Raise `Overloaded` if the batch is parked and the node has no room for the result.
         """
         self._read_bytes += size_bytes
-        if self._read_bytes > limits.BATCH_RESPONSE_SIZE_BYTES_MAX:
+        # The first result always fits, because a keyspace's value may exceed the limit by itself.
+        if self._read_bytes > max(size_bytes, limits.BATCH_RESPONSE_SIZE_BYTES_MAX):
             self._stop_reads(
                 Overloaded(
                     f"the batch's response exceeds the limit of {limits.BATCH_RESPONSE_SIZE_BYTES_MAX} "

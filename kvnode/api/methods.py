@@ -22,10 +22,11 @@ from kvnode.codec.messages import (
     RangeRequest,
     TxnRequest,
 )
-from kvnode.errors import InvalidRequest
+from kvnode.errors import InvalidRequest, KeyspaceError
 from kvnode.shard.keyspace.kinds import is_logged
 
 KEYSPACES_SERVICE: Final = "kvapi.v1.Keyspaces"
+_KEYSPACES_PATH: Final = f"/{KEYSPACES_SERVICE}/"
 WRITE_REQUESTS: Final = (
     PutRequest,
     DeleteRequest,
@@ -35,6 +36,12 @@ WRITE_REQUESTS: Final = (
     kv_pb2.RenewRequest,
     kv_pb2.RevokeRequest,
 )
+
+
+def request_size_bytes_max(path: str) -> int:
+    """Return the size limit of a client's request to a method."""
+    is_keyspace = path.startswith(_KEYSPACES_PATH)
+    return limits.KEYSPACE_REQUEST_SIZE_BYTES_MAX if is_keyspace else limits.REQUEST_SIZE_BYTES_MAX
 
 
 class Method:
@@ -48,6 +55,9 @@ class Method:
         """The operation's name in metrics and traces."""
         self.is_renewal = name in ("Renew", "KeepAlive")
         self._decode = decode
+        is_native = service != KEYSPACES_SERVICE
+        self._size_bytes_max = request_size_bytes_max(self.path)
+        self._parts_max = limits.REQUEST_PARTS_MAX if is_native else limits.KEYSPACE_REQUEST_PARTS_MAX
 
     def labelled(self, label: str) -> Method:
         """Return the same method with another name in metrics and traces."""
@@ -57,8 +67,8 @@ class Method:
 
     def parse(self, message: bytes) -> Any:
         """Return the request. Raise `InvalidRequest` if it is malformed or too large."""
-        if len(message) > limits.REQUEST_SIZE_BYTES_MAX:
-            size = f"has {len(message)} bytes, but the limit is {limits.REQUEST_SIZE_BYTES_MAX}"
+        if len(message) > self._size_bytes_max:
+            size = f"has {len(message)} bytes, but the limit is {self._size_bytes_max}"
             if self.name == "Batch":
                 raise InvalidRequest("operations", f"the batch {size}; split it")
             if self.name == "Txn":
@@ -66,8 +76,13 @@ class Method:
             if self.service == KEYSPACES_SERVICE:
                 raise InvalidRequest("request", size)
         try:
-            return self._decode(message, limits.REQUEST_PARTS_MAX)
+            return self._decode(message, self._parts_max)
         except TooManyParts:
+            if self.service == KEYSPACES_SERVICE:
+                raise KeyspaceError(
+                    f"the request has more than {self._parts_max} nested messages; split it",
+                    kind="too_many_operations",
+                ) from None
             raise InvalidRequest(
                 "request",
                 f"has too many operations or fields; the limit is {limits.BATCH_OPERATIONS_MAX} for a batch, "

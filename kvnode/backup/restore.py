@@ -2,9 +2,9 @@
 
 The restored node starts as a single-node cluster, which the other configured nodes then join.
 
-No revision, clock or fencing token goes backward (invariant 25). Keys keep their revisions, and every log and
-every keyspace continues at `generation.first_index`. The logs start after the restored data, so a joining
-node receives a snapshot.
+No revision, clock or fencing token goes backward (invariant 25). Keys keep their revisions. Every log
+continues at `generation.first_index`, and every keyspace at `generation.first_revision`. The logs start after
+the restored data, so a joining node receives a snapshot.
 """
 
 from __future__ import annotations
@@ -125,8 +125,8 @@ def restore(
     )
     tables = [Table(shard, store) for shard in shards]
     states = [StateMachine(table) for table in tables]
-    first_unused = partial(generation.first_index, known_at_ms=header.taken_ms, now_ms=now_ms)
-    index = first_unused(max(header.cut, default=0))
+    index = generation.first_index(max(header.cut, default=0), header.taken_ms, now_ms)
+    first_unused = partial(generation.first_revision, known_at_ms=header.taken_ms, now_ms=now_ms)
     generation_hlc = max(now_ms << 16, header.hlc) + 1
     latest = _Loader(store, states, generation_hlc, index, first_unused).load(chunks)
     clock = max(generation_hlc, latest + 1)
@@ -165,9 +165,9 @@ class _Loader:
         states: list[StateMachine],
         generation_hlc: Hlc,
         first_index: Index,
-        first_unused: Callable[[int], int],
+        first_unused: Callable[[KeyspaceInfo], int],
     ) -> None:
-        """`first_unused` takes the backup's value of a counter, and returns one that was never issued."""
+        """`first_unused` takes a keyspace of the backup, and returns a revision that it has never issued."""
         self._store = store
         self._states = states
         self._generation_hlc = generation_hlc
@@ -201,10 +201,12 @@ class _Loader:
         if keyspace is None:
             keyspace = state.keyspaces.create(info.name, info.created, info.state)
             keyspace.retain(info.retention or keyspace.retention)
+            keyspace.set_limits(info.request_limits)
+            keyspace.info.promoted_revision = info.promoted_revision
             if info.state == FOLLOWING and info.compacted > 0:  # Its initial copy is complete.
                 keyspace.skip_to(info.revision)
             # The first unused revision goes to the writes that have none in the backup.
-            keyspace.begin_generation(self._first_unused(info.revision) + 1)
+            keyspace.begin_generation(self._first_unused(info) + 1)
             keyspace.info.oldest_revision = keyspace.info.revision + 1
         for lease in saved.leases:
             granted = self._replace_lease(lease.lease, shard, lease.ttl_ms)

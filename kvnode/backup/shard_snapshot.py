@@ -222,4 +222,6 @@ def _saved_info(keyspace: Keyspace) -> KeyspaceInfo:
         created=info.created,
         revision=info.revision,
         compacted=info.compacted,
+        request_limits=info.request_limits,
+        promoted_revision=info.promoted_revision,
     )

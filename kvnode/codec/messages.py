@@ -1494,6 +1494,48 @@ class KeyspaceEndpoint(protobuf.Message):
         return decoded
 
 
+class KeyspaceLimits(protobuf.Message):
+    """The message `kvapi.v1.KeyspaceLimits`."""
+
+    __slots__ = ("request_size_bytes_max", "txn_operations_max")
+
+    def __init__(self, *, txn_operations_max: int = 0, request_size_bytes_max: int = 0) -> None:
+        self.txn_operations_max = txn_operations_max
+        self.request_size_bytes_max = request_size_bytes_max
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.txn_operations_max:
+            protobuf.write_uint64(out, 1, self.txn_operations_max)
+        if self.request_size_bytes_max:
+            protobuf.write_uint64(out, 2, self.request_size_bytes_max)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> KeyspaceLimits:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return KeyspaceLimits.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(keyspaces_pb2.KeyspaceLimits, data, parts_max)
+        return KeyspaceLimits.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> KeyspaceLimits:
+        """Read the message that extends to the offset `end`."""
+        decoded = KeyspaceLimits()
+        while reader.at < end:
+            tag = reader.tag()
+            if tag == 8:
+                decoded.txn_operations_max = reader.uint64()
+            elif tag == 16:
+                decoded.request_size_bytes_max = reader.uint64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
 class KeyspaceInfo(protobuf.Message):
     """The message `kvapi.v1.KeyspaceInfo`."""
 
@@ -1507,6 +1549,8 @@ class KeyspaceInfo(protobuf.Message):
         "name",
         "oldest_ordinal",
         "oldest_revision",
+        "promoted_revision",
+        "request_limits",
         "retention",
         "revision",
         "size_bytes",
@@ -1515,6 +1559,7 @@ class KeyspaceInfo(protobuf.Message):
     )
     RETENTION_FIELD: Final = 3
     ENDPOINTS_FIELD: Final = 12
+    REQUEST_LIMITS_FIELD: Final = 50
 
     def __init__(
         self,
@@ -1533,6 +1578,8 @@ class KeyspaceInfo(protobuf.Message):
         endpoints: list[KeyspaceEndpoint] | None = None,
         dropped_up_to: bytes = b"",
         skips_at_promotion: bool = False,
+        request_limits: KeyspaceLimits | None = None,
+        promoted_revision: int = 0,
     ) -> None:
         self.name = name
         self.state = state
@@ -1548,6 +1595,8 @@ class KeyspaceInfo(protobuf.Message):
         self.endpoints: list[KeyspaceEndpoint] = [] if endpoints is None else endpoints
         self.dropped_up_to = dropped_up_to
         self.skips_at_promotion = skips_at_promotion
+        self.request_limits = request_limits
+        self.promoted_revision = promoted_revision
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -1579,6 +1628,10 @@ class KeyspaceInfo(protobuf.Message):
             protobuf.write_blob(out, 13, self.dropped_up_to)
         if self.skips_at_promotion:
             protobuf.write_boolean(out, 20, self.skips_at_promotion)
+        if self.request_limits is not None:
+            protobuf.write_blob(out, 50, self.request_limits.encode())
+        if self.promoted_revision:
+            protobuf.write_int64(out, 51, self.promoted_revision)
         return out.getvalue()
 
     @staticmethod
@@ -1624,6 +1677,10 @@ class KeyspaceInfo(protobuf.Message):
                 decoded.dropped_up_to = reader.blob()
             elif tag == 160:
                 decoded.skips_at_promotion = reader.boolean()
+            elif tag == 402 and decoded.request_limits is None:
+                decoded.request_limits = KeyspaceLimits.read(reader, reader.enter())
+            elif tag == 408:
+                decoded.promoted_revision = reader.int64()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -6863,12 +6920,20 @@ class KeyspaceDescribe(protobuf.Message):
 class KeyspaceCreate(protobuf.Message):
     """The message `kvapi.v1.KeyspaceCreate`."""
 
-    __slots__ = ("following", "retention")
+    __slots__ = ("following", "request_limits", "retention")
     RETENTION_FIELD: Final = 1
+    REQUEST_LIMITS_FIELD: Final = 50
 
-    def __init__(self, *, retention: KeyspaceRetention | None = None, following: bool = False) -> None:
+    def __init__(
+        self,
+        *,
+        retention: KeyspaceRetention | None = None,
+        following: bool = False,
+        request_limits: KeyspaceLimits | None = None,
+    ) -> None:
         self.retention = retention
         self.following = following
+        self.request_limits = request_limits
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -6876,6 +6941,8 @@ class KeyspaceCreate(protobuf.Message):
             protobuf.write_blob(out, 1, self.retention.encode())
         if self.following:
             protobuf.write_boolean(out, 2, self.following)
+        if self.request_limits is not None:
+            protobuf.write_blob(out, 50, self.request_limits.encode())
         return out.getvalue()
 
     @staticmethod
@@ -6897,6 +6964,8 @@ class KeyspaceCreate(protobuf.Message):
                 decoded.retention = KeyspaceRetention.read(reader, reader.enter())
             elif tag == 16:
                 decoded.following = reader.boolean()
+            elif tag == 402 and decoded.request_limits is None:
+                decoded.request_limits = KeyspaceLimits.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -6999,6 +7068,7 @@ class KeyspaceRequest(protobuf.Message):
         "range",
         "request",
         "retain",
+        "set_limits",
         "shard",
         "txn",
     )
@@ -7021,6 +7091,7 @@ class KeyspaceRequest(protobuf.Message):
     DROP_FIELD: Final = 23
     COPY_FIELD: Final = 24
     ANNOUNCE_FIELD: Final = 25
+    SET_LIMITS_FIELD: Final = 50
 
     def __init__(
         self,
@@ -7052,6 +7123,7 @@ class KeyspaceRequest(protobuf.Message):
         announce: KeyspaceEndpoint | None = None,
         shard: int = 0,
         allowed_prefixes: list[bytes] | None = None,
+        set_limits: KeyspaceLimits | None = None,
     ) -> None:
         self.keyspace = keyspace
         self.request = request
@@ -7080,6 +7152,7 @@ class KeyspaceRequest(protobuf.Message):
         self.announce = announce
         self.shard = shard
         self.allowed_prefixes: list[bytes] = [] if allowed_prefixes is None else allowed_prefixes
+        self.set_limits = set_limits
 
     @property
     def which_operation(self) -> str:
@@ -7122,6 +7195,8 @@ class KeyspaceRequest(protobuf.Message):
             return "copy"
         if self.announce is not None:
             return "announce"
+        if self.set_limits is not None:
+            return "set_limits"
         return ""
 
     def encode(self) -> bytes:
@@ -7180,6 +7255,8 @@ class KeyspaceRequest(protobuf.Message):
             protobuf.write_uint32(out, 26, self.shard)
         for allowed_prefixes_item in self.allowed_prefixes:
             protobuf.write_blob(out, 27, allowed_prefixes_item)
+        if self.set_limits is not None:
+            protobuf.write_blob(out, 50, self.set_limits.encode())
         return out.getvalue()
 
     @staticmethod
@@ -7272,6 +7349,9 @@ class KeyspaceRequest(protobuf.Message):
             elif tag == 218:
                 reader.count_part()
                 decoded.allowed_prefixes.append(reader.blob())
+            elif tag == 402 and not has_operation:
+                has_operation = True
+                decoded.set_limits = KeyspaceLimits.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)

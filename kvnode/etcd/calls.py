@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any
 
 from librt.strings import BytesWriter
 
@@ -12,13 +12,10 @@ from kvnode.api.auth.kv_guard import KvGuard
 from kvnode.api.client_calls import WireCall
 from kvnode.codec import protobuf
 from kvnode.codec.protobuf import UNLIMITED, Reader
-from kvnode.errors import KeyspaceError, KvnodeError
+from kvnode.errors import KvnodeError
 from kvnode.etcd.errors import grpc_ending
 from kvnode.observability.rpc import Trailers
 from kvnode.types import Seconds
-
-MESSAGE_SIZE_BYTES_MAX: Final = 2 * 1024 * 1024
-"""etcd's transport rejects larger requests with another error than the requests that are only too large."""
 
 
 def with_bearer_token(metadata: Any) -> Any:
@@ -31,16 +28,6 @@ def with_bearer_token(metadata: Any) -> Any:
             others = [item for item in metadata if item[0] != "authorization"]
             return (*others, ("authorization", f"Bearer {value}"))
     return metadata
-
-
-def wrap(envelope: bytes, field: int, message: bytes) -> bytes:
-    """Return a serialized `KeyspaceRequest` with the fields of `envelope` and etcd's request in `field`."""
-    if len(message) > MESSAGE_SIZE_BYTES_MAX:
-        raise KeyspaceError(
-            f"grpc: received message larger than max ({len(message)} vs. {MESSAGE_SIZE_BYTES_MAX})",
-            kind="too_much_work",
-        )
-    return embed(envelope, field, message)
 
 
 def embed(fields: bytes, field: int, message: bytes) -> bytes:
@@ -89,7 +76,7 @@ def serve_inline(
     """Serve a call as a kvwire inline handler."""
     call = EtcdCall(wire_call)
     try:
-        guard.on_call(call, wrap(envelope, field, message))
+        guard.on_call(call, embed(envelope, field, message))
     except KvnodeError as error:
         call.fail(error)
     if not call.is_done:

@@ -7,13 +7,22 @@ from collections.abc import Callable
 
 from kvnode.api.validation import kv
 from kvnode.codec.messages import KeyspaceRequest
-from kvnode.errors import InvalidRequest
+from kvnode.errors import InvalidRequest, KeyspaceError
 from kvnode.etcd import validation
 from kvnode.etcd.handlers import Handlers
-from kvnode.etcd.operations import AtReplica, KeyspaceWrite, LargeReads, NodeWrites, ReadKeys, at_leader
+from kvnode.etcd.operations import (
+    AtReplica,
+    KeyspaceWrite,
+    LargeReads,
+    NodeWrites,
+    ReadKeys,
+    at_leader,
+    shard_of,
+)
 from kvnode.routing.operation import Operation, Services
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.keyspace.kinds import is_logged
+from kvnode.shard.keyspace.request_limits import check_operations
 from kvnode.shard.keyspace.requests import operations_of
 from kvnode.types import Hlc
 
@@ -33,12 +42,25 @@ class KeyspaceOperations:
     def _new_session(self) -> bytes:
         return self._rng.randbytes(16)
 
+    def _validate(self, request: KeyspaceRequest) -> None:
+        services = self._services
+        try:
+            validation.check_request(request, services.shard_map.shards)
+        except KeyspaceError:
+            # etcd reports too many operations before any other fault. A replica that lags is good enough for
+            # choosing between two errors.
+            replica = services.local.replicas.get(shard_of(services, request))
+            keyspace = None if replica is None else replica.machine.keyspaces.by_name.get(request.keyspace)
+            if keyspace is not None:
+                check_operations(request, keyspace.request_limits)
+            raise
+
     def operation_for(self, request: KeyspaceRequest, context: RequestContext) -> Operation:
         """Return the request's operation. Raise a `KvnodeError` if it is invalid."""
         services = self._services
         handlers = self._handlers
         writes = self._writes
-        validation.check_request(request, services.shard_map.shards)
+        self._validate(request)
         services.proposer.check_no_split_restore()
         if request.lease_keep_alive is not None:
             return at_leader(services, context, request, handlers.keep_alive)

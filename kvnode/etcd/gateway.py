@@ -28,8 +28,8 @@ from kvnode.grpc_status import CODES
 from kvnode.shard.keyspace.history import ACTIVE
 from kvnode.types import Seconds
 
-REQUEST_SIZE_BYTES_MAX: Final = 3 * 1024 * 1024
-"""The size of a request's JSON. In base64, the largest value takes 2 MiB."""
+REQUEST_SIZE_BYTES_MAX: Final = 15 * 1024 * 1024
+"""The size of a request's JSON. In base64, the largest value takes 13.4 MiB."""
 RESPONSE_SIZE_BYTES_MAX: Final = 96 * 1024 * 1024
 """The size of a response before its conversion to JSON. The events of any revision fit."""
 REQUEST_TIMEOUT: Final[Seconds] = 30.0

@@ -19,7 +19,7 @@ from kvnode.errors import KeyspaceError
 
 DEPTH_MAX: Final = 96
 """The nesting of objects and arrays in a request. A nested transaction takes three levels."""
-TOKENS_MAX: Final = 32_768
+TOKENS_MAX: Final = 131_072
 """The strings, brackets and commas in a request. They determine the time and the memory of parsing it."""
 NUMBER_SIZE_MAX: Final = 32
 """The characters of a number. Converting a longer one takes disproportionate time."""

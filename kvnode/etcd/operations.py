@@ -29,6 +29,7 @@ from kvnode.shard.client_sessions import TxnResult
 from kvnode.shard.keyspace import commands
 from kvnode.shard.keyspace.evaluate import Evaluation
 from kvnode.shard.keyspace.history import ACTIVE, FOLLOWING, Keyspace
+from kvnode.shard.keyspace.request_limits import check_limits
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import RowSet
 from kvnode.shard.row_spans import rows_of_keys
@@ -242,7 +243,10 @@ class ReadKeys(KeyspaceRead):
 
     def serve(self, replica: Replica) -> None:
         """Pin the current revision, and read the first slice."""
-        self._run = _Run(replica, keyspace_of(replica, self.request), self.request)
+        keyspace = keyspace_of(replica, self.request)
+        if self.request.txn is not None:
+            check_limits(self.request, keyspace.request_limits)
+        self._run = _Run(replica, keyspace, self.request)
         self._run.evaluation.pauses_before_scans = self.services.prefetcher.is_cold
         if self._read_slice(self._run):
             self._large_reads.add(self)

@@ -35,7 +35,7 @@ ANNOUNCE_INTERVAL: Seconds = 1.0
 """The interval at which a node checks that the keyspace knows its URL."""
 
 SERVER_OPTIONS: Final[Sequence[tuple[str, Any]]] = (
-    ("grpc.max_receive_message_length", limits.REQUEST_SIZE_BYTES_MAX),
+    ("grpc.max_receive_message_length", limits.KEYSPACE_REQUEST_SIZE_BYTES_MAX),
     ("grpc.max_send_message_length", -1),  # A range is never cut short, and `LargeReads` bounds its size.
     ("grpc.so_reuseport", 0),
     # Kubernetes has one watch stream for each watch that bypasses its cache.

@@ -21,7 +21,7 @@ from kvnode.codec import protobuf
 from kvnode.codec.messages import EtcdRangeRequest, EtcdRangeResponse, KeyspaceRequest
 from kvnode.errors import InvalidRequest, KeyspaceError, KvnodeError
 from kvnode.etcd import cluster, locks
-from kvnode.etcd.calls import embed, unwrap, wrap
+from kvnode.etcd.calls import embed, unwrap
 from kvnode.etcd.session import Session
 from kvnode.etcd.watch import watch
 from kvnode.shard.keyspace.evaluate import DESCEND
@@ -57,7 +57,7 @@ class EtcdMethod(NamedTuple):
 
 
 async def _direct(field: int, session: Session, message: bytes) -> bytes:
-    return unwrap(await session.send(wrap(session.backend.envelope, field, message)))
+    return unwrap(await session.send(embed(session.backend.envelope, field, message)))
 
 
 def _parse(request_class: Any, message: bytes) -> Any:
@@ -87,7 +87,7 @@ async def _keep_alive(session: Session, requests: AsyncIterator[bytes]) -> Async
 
     async def renew(message: bytes) -> bytes | KvnodeError:
         try:
-            request = wrap(session.backend.envelope, KeyspaceRequest.LEASE_KEEP_ALIVE_FIELD, message)
+            request = embed(session.backend.envelope, KeyspaceRequest.LEASE_KEEP_ALIVE_FIELD, message)
             return unwrap(await session.send(request, KEEP_ALIVE))
         except KvnodeError as error:
             return error

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from typing import Final
 
 from kvcommon.key_text import quote_key
@@ -19,13 +19,9 @@ from kvnode.codec.messages import (
 )
 from kvnode.errors import InvalidRequest, KeyspaceError
 from kvnode.shard.keyspace.evaluate import DESCEND, SORT_VALUE
-from kvnode.shard.keyspace.kinds import is_logged
-from kvnode.shard.keyspace.requests import bounds_of, operations_of
+from kvnode.shard.keyspace.request_limits import CEILINGS, check_operations, check_size
+from kvnode.shard.keyspace.requests import bounds_of
 
-BRANCH_OPERATIONS_MAX: Final = 128
-"""etcd's default for a branch or a list of comparisons. A nested transaction gets the remainder."""
-OPERATION_OVERHEAD_BYTES: Final = 24
-"""The size that etcd's encoding adds to a put. It counts towards the size of the request."""
 HISTORY_SIZE_BYTES_MIN = 1024 * 1024
 URL_SIZE_MAX: Final = 512
 
@@ -48,30 +44,17 @@ def check_request(request: KeyspaceRequest, shards: int) -> None:
     elif request.delete_range is not None:
         checker.check_delete(request.delete_range)
     elif request.txn is not None:
-        _check_txn(checker, request, request.txn)
+        check_operations(request, CEILINGS)
+        checker.check_txn(request.txn)
+        _Writes(request.txn.success)
+        _Writes(request.txn.failure)
     elif request.changes is not None:
         checker.check_bounds(request.changes.key or b"\0", request.changes.range_end)
     elif request.copy is not None:
         checker.check_copy(request.copy)
     else:
         _check_settings(request)
-    if checker.size_bytes > limits.VALUE_SIZE_BYTES_MAX and is_logged(request):
-        raise KeyspaceError(
-            f"the request has about {checker.size_bytes} bytes, but the limit is "
-            f"{limits.VALUE_SIZE_BYTES_MAX}",
-            kind="too_large",
-        )
-
-
-def _check_txn(checker: _Checker, request: KeyspaceRequest, txn: EtcdTxnRequest) -> None:
-    checker.check_txn(txn, BRANCH_OPERATIONS_MAX)
-    if len(operations_of(request)) > limits.KEYSPACE_OPERATIONS_MAX:
-        raise KeyspaceError(
-            f"the transaction has more than {limits.KEYSPACE_OPERATIONS_MAX} operations in all its branches",
-            kind="too_many_operations",
-        )
-    _Writes(txn.success)
-    _Writes(txn.failure)
+    check_size(request, CEILINGS)
 
 
 def _check_settings(request: KeyspaceRequest) -> None:
@@ -86,16 +69,26 @@ def _check_settings(request: KeyspaceRequest) -> None:
         raise InvalidRequest(
             "size_bytes_max", f"is {retention.size_bytes_max}, but the history needs {HISTORY_SIZE_BYTES_MIN}"
         )
+    wanted = request.set_limits if request.create is None else request.create.request_limits
+    if wanted is not None:
+        _check_ceiling("txn_operations_max", wanted.txn_operations_max, CEILINGS.txn_operations_max)
+        _check_ceiling(
+            "request_size_bytes_max", wanted.request_size_bytes_max, CEILINGS.request_size_bytes_max
+        )
     if request.announce is not None and len(request.announce.node + request.announce.url) > URL_SIZE_MAX:
         raise InvalidRequest("announce", f"has more than {URL_SIZE_MAX} characters")
 
 
+def _check_ceiling(field: str, value: int, ceiling: int) -> None:
+    if value > ceiling:
+        raise InvalidRequest(field, f"is {value}, but the highest possible limit is {ceiling}")
+
+
 class _Checker:
-    """Checks the operations of one request, and adds up their size."""
+    """Checks the operations of one request."""
 
     def __init__(self, keyspace: str) -> None:
         self._key_size_bytes_max = limits.KEY_SIZE_BYTES_MAX - len(prefix_of(keyspace))
-        self.size_bytes = 0
 
     def check_bounds(self, key: bytes, range_end: bytes) -> None:
         """Check a range. Its bounds may be one byte longer than a key, to start or end right after one."""
@@ -111,7 +104,6 @@ class _Checker:
                 f"{self._key_size_bytes_max} bytes",
                 kind="too_large",
             )
-        self.size_bytes += len(key)
 
     def check_range(self, request: EtcdRangeRequest) -> None:
         self.check_bounds(request.key, request.range_end)
@@ -124,21 +116,13 @@ class _Checker:
             raise KeyspaceError("a put with ignore_value must not have a value", kind="value_provided")
         if put.ignore_lease and put.lease:
             raise KeyspaceError("a put with ignore_lease must not have a lease", kind="lease_provided")
-        self.size_bytes += OPERATION_OVERHEAD_BYTES + len(put.value)
 
     def check_delete(self, delete: EtcdDeleteRangeRequest) -> None:
         self.check_bounds(delete.key, delete.range_end)
 
-    def check_txn(self, txn: EtcdTxnRequest, count_max: int) -> None:
-        count = max(len(txn.compare), len(txn.success), len(txn.failure))
-        if count > count_max:
-            raise KeyspaceError(
-                f"a transaction has a list of {count} operations or comparisons, but at most {count_max} fit",
-                kind="too_many_operations",
-            )
+    def check_txn(self, txn: EtcdTxnRequest) -> None:
         for compare in txn.compare:
             self.check_bounds(compare.key, compare.range_end)
-            self.size_bytes += len(compare.value or b"")
         for operation in txn.success + txn.failure:
             if operation.request_put is not None:
                 self.check_put(operation.request_put)
@@ -147,20 +131,19 @@ class _Checker:
             elif operation.request_delete_range is not None:
                 self.check_delete(operation.request_delete_range)
             elif operation.request_txn is not None:
-                self.check_txn(operation.request_txn, count_max - count)
+                self.check_txn(operation.request_txn)
             else:
                 raise KeyspaceError("an operation of the transaction is empty", kind="key_not_found")
 
     def check_copy(self, copy: KeyspaceImport) -> None:
         for kv in copy.keys + [event.kv for event in copy.events if event.kv is not None]:
             self._check_key(kv.key, 0)
-            if len(kv.value) > limits.VALUE_SIZE_BYTES_MAX:
+            if len(kv.value) > CEILINGS.request_size_bytes_max:
                 raise KeyspaceError(
                     f"key {quote_key(kv.key)} has a value of {len(kv.value)} bytes, but the limit is "
-                    f"{limits.VALUE_SIZE_BYTES_MAX}",
+                    f"{CEILINGS.request_size_bytes_max}",
                     kind="too_large",
                 )
-        self.size_bytes = 0  # A copy is limited only by the size of a request.
 
 
 class _Writes:
@@ -173,8 +156,9 @@ class _Writes:
         self.puts: dict[bytes, None] = {}
         self.deletes: list[tuple[bytes, bytes]] = []
         """The ranges are sorted and disjoint, so that a large transaction is checked quickly."""
-        deletes = [operation.request_delete_range for operation in branch]
-        self._add_deletes([bounds_of(b"}", one.key, one.range_end) for one in deletes if one is not None])
+        for operation in branch:
+            if (delete := operation.request_delete_range) is not None:
+                self._add_deletes([bounds_of(b"}", delete.key, delete.range_end)])
         for operation in branch:
             if operation.request_txn is not None:
                 # Only one of the two branches runs, so they may write the same keys.
@@ -182,21 +166,29 @@ class _Writes:
                 failure = _Writes(operation.request_txn.failure)
                 for key in {**success.puts, **failure.puts}:
                     self._add_put(key)
-                self._add_deletes(success.deletes + failure.deletes)
+                self._add_deletes(success.deletes)
+                self._add_deletes(failure.deletes)
         for operation in branch:
             if operation.request_put is not None:
                 self._add_put(operation.request_put.key)
 
     def _add_deletes(self, ranges: list[tuple[bytes, bytes]]) -> None:
-        if not ranges:
-            return
-        merged: list[tuple[bytes, bytes]] = []
-        for start, end in sorted(self.deletes + ranges):
-            if merged and start <= merged[-1][1]:
-                merged[-1] = (merged[-1][0], max(end, merged[-1][1]))
+        """Merge sorted and disjoint ranges. The longer list is reused, so that nesting adds little work."""
+        is_longer = len(ranges) > len(self.deletes)
+        added = self.deletes if is_longer else ranges
+        deletes = ranges if is_longer else self.deletes
+        self.deletes = deletes
+        for start, end in added:
+            low: int = bisect_left(deletes, (start, b""))
+            if low and deletes[low - 1][1] >= start:
+                low -= 1
+            high = low
+            while high < len(deletes) and deletes[high][0] <= end:
+                high += 1
+            if low == high:
+                deletes.insert(low, (start, end))
             else:
-                merged.append((start, end))
-        self.deletes = merged
+                deletes[low:high] = [(min(start, deletes[low][0]), max(end, deletes[high - 1][1]))]
 
     def _add_put(self, key: bytes) -> None:
         bounded = b"}" + key

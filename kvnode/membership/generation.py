@@ -8,11 +8,13 @@ permissions again (invariants 25 and 27).
 from __future__ import annotations
 
 from kvapi.v1.access_pb2 import AccessRules
+from kvnode.codec.messages import KeyspaceInfo
+from kvnode.shard.keyspace.history import REVISIONS_PER_MS_MAX, revision_bound
 from kvnode.types import Index
 
 CLOCK_TOLERANCE_MS = 60_000
 UNKNOWN_ENTRIES = 1 << 40
-"""More log entries than a shard commits in years. Used when the elapsed time cannot be determined."""
+"""More entries or revisions than a shard has in years. Used when the elapsed time cannot be determined."""
 
 
 def is_clock_behind(known_at_ms: int, now_ms: int) -> bool:
@@ -24,17 +26,28 @@ def first_index(last_known: Index, known_at_ms: int, now_ms: int) -> Index:
     """Return a log index above all indexes that the lost generation can have assigned.
 
     No shard commits a million entries a second, so the time in microseconds is such an index. It also exceeds
-    the indexes of an earlier restore of the same data. The same holds for the revisions of a keyspace.
+    the indexes of an earlier restore of the same data.
 
     Args:
         last_known: The highest index in the surviving data.
         known_at_ms: The timestamp of that data, in Unix milliseconds.
         now_ms: This host's time, in Unix milliseconds.
     """
-    lost_max = (
-        UNKNOWN_ENTRIES if is_clock_behind(known_at_ms, now_ms) else max(0, now_ms - known_at_ms) * 1000
-    )
-    return max(now_ms * 1000, last_known + lost_max + 1)
+    return max(now_ms * 1000, last_known + _lost_max(1000, known_at_ms, now_ms) + 1)
+
+
+def first_revision(info: KeyspaceInfo, known_at_ms: int, now_ms: int) -> int:
+    """Return a revision above all that the lost generation can have issued in a keyspace.
+
+    The times are those of `first_index`. The surviving revision matters if it is above `revision_bound`,
+    which a wrong clock in this or an earlier restore can cause.
+    """
+    lost_max = _lost_max(REVISIONS_PER_MS_MAX, known_at_ms, now_ms)
+    return max(revision_bound(info, now_ms), info.revision + lost_max) + 1
+
+
+def _lost_max(per_ms: int, known_at_ms: int, now_ms: int) -> int:
+    return UNKNOWN_ENTRIES if is_clock_behind(known_at_ms, now_ms) else max(0, now_ms - known_at_ms) * per_ms
 
 
 def inherited_rules(rules: AccessRules, trust_users: bool) -> AccessRules:

@@ -158,7 +158,7 @@ def _recovered_rows(
     alive_ms = survivor.recovered.alive_ms
     machine.applied = generation.first_index(last_entries[-1].index, alive_ms, now_ms)
     for keyspace in machine.keyspaces.by_name.values():
-        keyspace.begin_generation(generation.first_index(keyspace.info.revision, alive_ms, now_ms))
+        keyspace.begin_generation(generation.first_revision(keyspace.info, alive_ms, now_ms))
     # These writes come after the jump, so that they reuse no revision of a keyspace (invariant 25).
     for command in _completions(shard, machine.transactions, commits, survivor.recovered.clock_bound):
         replayed.apply(Entry(machine.applied + 1, machine.applied_term, ENTRY_COMMAND, command.encode()))

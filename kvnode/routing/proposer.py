@@ -24,6 +24,7 @@ from kvnode.shard.evaluate import locks_of, new_leases, written_keys
 from kvnode.shard.growth import growth_of, part_of
 from kvnode.shard.keyspace import commands as keyspace_commands
 from kvnode.shard.keyspace.history import ACTIVE, FOLLOWING, state_error
+from kvnode.shard.keyspace.request_limits import check_limits
 from kvnode.shard.keyspace.requests import operations_of
 from kvnode.shard.prefix_deletion import PrefixPage
 from kvnode.shard.proposals import ProposalBytes
@@ -153,6 +154,8 @@ class Proposer:
         count = len(replica.proposals) + 1
         limits.admit(count, limits.PROPOSALS_PER_SHARD_MAX, "writes are waiting", shard=replica.shard)
         _admit_lease(replica, command)
+        if command.keyspace is not None:
+            _check_keyspace_limits(replica, command.keyspace)
         # The only intact copy of a shard must not propose a write to a corrupt row, because it could not
         # apply the entry.
         if replica.shard in self.corrupt_shards or len(replica.raft.voters) == 1:
@@ -276,6 +279,13 @@ def _link_bytes_of(command: Command) -> int:
     prefix_size_bytes = len(prefix_of(command.keyspace.keyspace))
     puts = [operation.request_put for operation in operations_of(command.keyspace)]
     return sum(_link_bytes(prefix_size_bytes + len(put.key)) for put in puts if put is not None)
+
+
+def _check_keyspace_limits(replica: Replica, request: KeyspaceRequest) -> None:
+    """Raise `KeyspaceError` if a write exceeds the limits of its keyspace."""
+    keyspace = replica.machine.keyspaces.by_name.get(request.keyspace)
+    if keyspace is not None:
+        check_limits(request, keyspace.request_limits)
 
 
 def _check_keyspaces(replica: Replica, keys: list[bytes]) -> int:

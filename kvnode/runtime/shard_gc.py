@@ -14,6 +14,7 @@ from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import TICKS_PER_SECOND, Subsystem
 from kvnode.runtime.space import Space
+from kvnode.shard.keyspace.change_index import limit_memory
 from kvnode.shard.replica import Replica
 from kvnode.types import Shard
 
@@ -37,6 +38,7 @@ class ShardGc(Subsystem):
         driver = self._driver
         space = self._space
         self._ticks += 1
+        self._trim_indexes()
         is_due = self._ticks % TICKS_PER_SECOND == 0 or space.wants_gc
         count_max = space.rows_per_shard_max(limits.GC_TOMBSTONES_MAX)
         for shard, replica in driver.replicas.items():
@@ -56,6 +58,15 @@ class ShardGc(Subsystem):
                 with suppress(CorruptRow):  # Skip the shard until it is repaired.
                     replica.maybe_collect(live, count_max, waits_for_pending=not space.is_full_of_tombstones)
                 driver.wake(shard)
+
+    def _trim_indexes(self) -> None:
+        """Limit the memory of the keyspaces' indexes, on followers too."""
+        indexes = []
+        for replica in self._driver.replicas.values():
+            for keyspace in replica.machine.keyspaces.by_name.values():
+                keyspace.index.discard_before(keyspace.info.compacted)
+                indexes.append(keyspace.index)
+        limit_memory(indexes)
 
     def _collect_history(self, replica: Replica, count_max: int, is_due: bool) -> None:
         """Collect once a second, and on every tick for as long as something is left."""

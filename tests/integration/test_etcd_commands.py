@@ -66,6 +66,17 @@ def test_set_changes_only_the_given_retention_settings(kvctl: Run) -> None:
     assert kvctl("etcd", "set", "absent", "--history-age", "1h").code == 1
 
 
+def test_limits_are_set_one_by_one_and_listed(kvctl: Run) -> None:
+    kvctl("etcd", "create", "limited", "--max-txn-ops", "1024")
+    assert listed(kvctl)["limited"]["limits"] == {
+        "txn_operations_max": 1024,
+        "request_size_bytes_max": 3 << 19,
+    }
+    assert kvctl("etcd", "set", "limited", "--max-request-bytes", "10485760").code == 0
+    assert "1,024 operations and 10" in kvctl("etcd", "list", "-o", "wide").out
+    assert kvctl("etcd", "set", "limited", "--max-request-bytes", "10485761").code == 2
+
+
 def test_drop_deletes_nothing_without_confirmation(
     kvctl: Run, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,7 +19,7 @@ from kvnode.etcd import watch as etcd_watch
 from kvnode.etcd import watcher as etcd_watcher
 from kvnode.runtime import flusher
 from kvnode.shard import client_sessions
-from kvnode.shard.keyspace import evaluate, view
+from kvnode.shard.keyspace import change_index, evaluate, view
 from kvnode.watch import scan, watcher
 
 KIB = 1024
@@ -108,6 +108,7 @@ SMALL: Bounds = (
     Bound("LEASES_PAGE_MAX", (1, 3)),
     Bound("KEYSPACE_RESPONSES_SIZE_BYTES_MAX", (1024 * KIB,)),
     Bound("KEYSPACE_FURTHER_RANGES_SIZE_BYTES_MAX", (512 * KIB,)),
+    Bound("KEYSPACE_INDEXES_SIZE_BYTES_MAX", (0, 2 * KIB), stream="index"),
 )
 """The limits of which a run shrinks a random subset."""
 
@@ -132,7 +133,8 @@ EXEMPT: dict[str, tuple[str, ...]] = {
         "LEASE_TTL_MS_MAX",
         "RENEW_LEASES_MAX",
         "RENEW_KEYS_MAX",
-        "KEYSPACE_OPERATIONS_MAX",
+        "KEYSPACE_REQUEST_SIZE_BYTES_MAX",
+        "KEYSPACE_REQUEST_PARTS_MAX",
         "KEYSPACE_LEASE_TTL_S_MAX",
     ),
     "It is a default or a weight, and not a limit.": (
@@ -193,6 +195,7 @@ SMALL_FOR_KEYSPACES: Bounds = (
     # The response is stored for retries, so it must fit the reserve of the simulator's small disks.
     Bound("KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX", (8 * KIB,)),
     Bound("EXPIRE_MAX", (1, 2, 3, 256)),
+    Bound("SEGMENT_CHANGES_MAX", (1, 5, 4_096), change_index),
 )
 """The limits that every run with a keyspace sets."""
 

@@ -29,6 +29,14 @@ class KeyspaceRetention(_message.Message):
     size_bytes_max: int
     def __init__(self, age_ms: _Optional[int] = ..., revisions: _Optional[int] = ..., size_bytes_max: _Optional[int] = ...) -> None: ...
 
+class KeyspaceLimits(_message.Message):
+    __slots__ = ("txn_operations_max", "request_size_bytes_max")
+    TXN_OPERATIONS_MAX_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_SIZE_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
+    txn_operations_max: int
+    request_size_bytes_max: int
+    def __init__(self, txn_operations_max: _Optional[int] = ..., request_size_bytes_max: _Optional[int] = ...) -> None: ...
+
 class KeyspaceEndpoint(_message.Message):
     __slots__ = ("node", "url")
     NODE_FIELD_NUMBER: _ClassVar[int]
@@ -38,7 +46,7 @@ class KeyspaceEndpoint(_message.Message):
     def __init__(self, node: _Optional[str] = ..., url: _Optional[str] = ...) -> None: ...
 
 class KeyspaceInfo(_message.Message):
-    __slots__ = ("name", "state", "retention", "created", "revision", "compacted", "oldest_revision", "oldest_ordinal", "keys", "size_bytes", "history_size_bytes", "endpoints", "dropped_up_to", "skips_at_promotion")
+    __slots__ = ("name", "state", "retention", "created", "revision", "compacted", "oldest_revision", "oldest_ordinal", "keys", "size_bytes", "history_size_bytes", "endpoints", "dropped_up_to", "skips_at_promotion", "request_limits", "promoted_revision")
     NAME_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     RETENTION_FIELD_NUMBER: _ClassVar[int]
@@ -53,6 +61,8 @@ class KeyspaceInfo(_message.Message):
     ENDPOINTS_FIELD_NUMBER: _ClassVar[int]
     DROPPED_UP_TO_FIELD_NUMBER: _ClassVar[int]
     SKIPS_AT_PROMOTION_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_LIMITS_FIELD_NUMBER: _ClassVar[int]
+    PROMOTED_REVISION_FIELD_NUMBER: _ClassVar[int]
     name: str
     state: KeyspaceState
     retention: KeyspaceRetention
@@ -67,15 +77,19 @@ class KeyspaceInfo(_message.Message):
     endpoints: _containers.RepeatedCompositeFieldContainer[KeyspaceEndpoint]
     dropped_up_to: bytes
     skips_at_promotion: bool
-    def __init__(self, name: _Optional[str] = ..., state: _Optional[_Union[KeyspaceState, str]] = ..., retention: _Optional[_Union[KeyspaceRetention, _Mapping]] = ..., created: _Optional[int] = ..., revision: _Optional[int] = ..., compacted: _Optional[int] = ..., oldest_revision: _Optional[int] = ..., oldest_ordinal: _Optional[int] = ..., keys: _Optional[int] = ..., size_bytes: _Optional[int] = ..., history_size_bytes: _Optional[int] = ..., endpoints: _Optional[_Iterable[_Union[KeyspaceEndpoint, _Mapping]]] = ..., dropped_up_to: _Optional[bytes] = ..., skips_at_promotion: bool = ...) -> None: ...
+    request_limits: KeyspaceLimits
+    promoted_revision: int
+    def __init__(self, name: _Optional[str] = ..., state: _Optional[_Union[KeyspaceState, str]] = ..., retention: _Optional[_Union[KeyspaceRetention, _Mapping]] = ..., created: _Optional[int] = ..., revision: _Optional[int] = ..., compacted: _Optional[int] = ..., oldest_revision: _Optional[int] = ..., oldest_ordinal: _Optional[int] = ..., keys: _Optional[int] = ..., size_bytes: _Optional[int] = ..., history_size_bytes: _Optional[int] = ..., endpoints: _Optional[_Iterable[_Union[KeyspaceEndpoint, _Mapping]]] = ..., dropped_up_to: _Optional[bytes] = ..., skips_at_promotion: bool = ..., request_limits: _Optional[_Union[KeyspaceLimits, _Mapping]] = ..., promoted_revision: _Optional[int] = ...) -> None: ...
 
 class KeyspaceCreate(_message.Message):
-    __slots__ = ("retention", "following")
+    __slots__ = ("retention", "following", "request_limits")
     RETENTION_FIELD_NUMBER: _ClassVar[int]
     FOLLOWING_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_LIMITS_FIELD_NUMBER: _ClassVar[int]
     retention: KeyspaceRetention
     following: bool
-    def __init__(self, retention: _Optional[_Union[KeyspaceRetention, _Mapping]] = ..., following: bool = ...) -> None: ...
+    request_limits: KeyspaceLimits
+    def __init__(self, retention: _Optional[_Union[KeyspaceRetention, _Mapping]] = ..., following: bool = ..., request_limits: _Optional[_Union[KeyspaceLimits, _Mapping]] = ...) -> None: ...
 
 class KeyspaceImport(_message.Message):
     __slots__ = ("keys", "events", "first_ordinal", "revision", "promote")
@@ -140,7 +154,7 @@ class KeyspaceList(_message.Message):
     def __init__(self, keyspaces: _Optional[_Iterable[_Union[KeyspaceStatus, _Mapping]]] = ...) -> None: ...
 
 class KeyspaceRequest(_message.Message):
-    __slots__ = ("keyspace", "request", "member", "owner", "own_leases_only", "importing", "shard", "allowed_prefixes", "range", "put", "delete_range", "txn", "compact", "lease_grant", "lease_revoke", "lease_keep_alive", "lease_time_to_live", "lease_leases", "hash", "changes", "describe", "list_shard", "create", "retain", "drop", "copy", "announce")
+    __slots__ = ("keyspace", "request", "member", "owner", "own_leases_only", "importing", "shard", "allowed_prefixes", "range", "put", "delete_range", "txn", "compact", "lease_grant", "lease_revoke", "lease_keep_alive", "lease_time_to_live", "lease_leases", "hash", "changes", "describe", "list_shard", "create", "retain", "drop", "copy", "announce", "set_limits")
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     MEMBER_FIELD_NUMBER: _ClassVar[int]
@@ -168,6 +182,7 @@ class KeyspaceRequest(_message.Message):
     DROP_FIELD_NUMBER: _ClassVar[int]
     COPY_FIELD_NUMBER: _ClassVar[int]
     ANNOUNCE_FIELD_NUMBER: _ClassVar[int]
+    SET_LIMITS_FIELD_NUMBER: _ClassVar[int]
     keyspace: str
     request: _kv_pb2.RequestId
     member: int
@@ -195,7 +210,8 @@ class KeyspaceRequest(_message.Message):
     drop: _etcd_pb2.EtcdEmptyRequest
     copy: KeyspaceImport
     announce: KeyspaceEndpoint
-    def __init__(self, keyspace: _Optional[str] = ..., request: _Optional[_Union[_kv_pb2.RequestId, _Mapping]] = ..., member: _Optional[int] = ..., owner: _Optional[int] = ..., own_leases_only: bool = ..., importing: bool = ..., shard: _Optional[int] = ..., allowed_prefixes: _Optional[_Iterable[bytes]] = ..., range: _Optional[_Union[_etcd_pb2.EtcdRangeRequest, _Mapping]] = ..., put: _Optional[_Union[_etcd_pb2.EtcdPutRequest, _Mapping]] = ..., delete_range: _Optional[_Union[_etcd_pb2.EtcdDeleteRangeRequest, _Mapping]] = ..., txn: _Optional[_Union[_etcd_pb2.EtcdTxnRequest, _Mapping]] = ..., compact: _Optional[_Union[_etcd_pb2.EtcdCompactionRequest, _Mapping]] = ..., lease_grant: _Optional[_Union[_etcd_pb2.EtcdLeaseGrantRequest, _Mapping]] = ..., lease_revoke: _Optional[_Union[_etcd_pb2.EtcdLeaseRequest, _Mapping]] = ..., lease_keep_alive: _Optional[_Union[_etcd_pb2.EtcdLeaseRequest, _Mapping]] = ..., lease_time_to_live: _Optional[_Union[_etcd_pb2.EtcdLeaseTimeToLiveRequest, _Mapping]] = ..., lease_leases: _Optional[_Union[_etcd_pb2.EtcdEmptyRequest, _Mapping]] = ..., hash: _Optional[_Union[_etcd_pb2.EtcdHashRequest, _Mapping]] = ..., changes: _Optional[_Union[KeyspaceChanges, _Mapping]] = ..., describe: _Optional[_Union[KeyspaceDescribe, _Mapping]] = ..., list_shard: _Optional[int] = ..., create: _Optional[_Union[KeyspaceCreate, _Mapping]] = ..., retain: _Optional[_Union[KeyspaceRetention, _Mapping]] = ..., drop: _Optional[_Union[_etcd_pb2.EtcdEmptyRequest, _Mapping]] = ..., copy: _Optional[_Union[KeyspaceImport, _Mapping]] = ..., announce: _Optional[_Union[KeyspaceEndpoint, _Mapping]] = ...) -> None: ...
+    set_limits: KeyspaceLimits
+    def __init__(self, keyspace: _Optional[str] = ..., request: _Optional[_Union[_kv_pb2.RequestId, _Mapping]] = ..., member: _Optional[int] = ..., owner: _Optional[int] = ..., own_leases_only: bool = ..., importing: bool = ..., shard: _Optional[int] = ..., allowed_prefixes: _Optional[_Iterable[bytes]] = ..., range: _Optional[_Union[_etcd_pb2.EtcdRangeRequest, _Mapping]] = ..., put: _Optional[_Union[_etcd_pb2.EtcdPutRequest, _Mapping]] = ..., delete_range: _Optional[_Union[_etcd_pb2.EtcdDeleteRangeRequest, _Mapping]] = ..., txn: _Optional[_Union[_etcd_pb2.EtcdTxnRequest, _Mapping]] = ..., compact: _Optional[_Union[_etcd_pb2.EtcdCompactionRequest, _Mapping]] = ..., lease_grant: _Optional[_Union[_etcd_pb2.EtcdLeaseGrantRequest, _Mapping]] = ..., lease_revoke: _Optional[_Union[_etcd_pb2.EtcdLeaseRequest, _Mapping]] = ..., lease_keep_alive: _Optional[_Union[_etcd_pb2.EtcdLeaseRequest, _Mapping]] = ..., lease_time_to_live: _Optional[_Union[_etcd_pb2.EtcdLeaseTimeToLiveRequest, _Mapping]] = ..., lease_leases: _Optional[_Union[_etcd_pb2.EtcdEmptyRequest, _Mapping]] = ..., hash: _Optional[_Union[_etcd_pb2.EtcdHashRequest, _Mapping]] = ..., changes: _Optional[_Union[KeyspaceChanges, _Mapping]] = ..., describe: _Optional[_Union[KeyspaceDescribe, _Mapping]] = ..., list_shard: _Optional[int] = ..., create: _Optional[_Union[KeyspaceCreate, _Mapping]] = ..., retain: _Optional[_Union[KeyspaceRetention, _Mapping]] = ..., drop: _Optional[_Union[_etcd_pb2.EtcdEmptyRequest, _Mapping]] = ..., copy: _Optional[_Union[KeyspaceImport, _Mapping]] = ..., announce: _Optional[_Union[KeyspaceEndpoint, _Mapping]] = ..., set_limits: _Optional[_Union[KeyspaceLimits, _Mapping]] = ...) -> None: ...
 
 class KeyspaceResponse(_message.Message):
     __slots__ = ("range", "put", "delete_range", "txn", "lease", "lease_time_to_live", "lease_leases", "hash", "changes", "status", "keyspaces", "done")

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from kvcommon.keyspaces import REQUEST_SIZE_BYTES_CEILING, TXN_OPERATIONS_CEILING
 from kvctl.cli.errors import usage
 from kvctl.cli.format import count_text, duration_text, enum_name, size_text
 from kvctl.cli.options import CLUSTER, Context, OperationTimeout, command, command_group, timeout_option
@@ -58,6 +59,26 @@ SizeOption = Annotated[
         help="Keep at most this much history, whatever the other two options say (initially 256).",
     ),
 ]
+OperationsOption = Annotated[
+    int | None,
+    typer.Option(
+        "--max-txn-ops",
+        min=1,
+        max=TXN_OPERATIONS_CEILING,
+        metavar="COUNT",
+        help="Accept this many operations in a transaction, like etcd's option (initially 128).",
+    ),
+]
+RequestSizeOption = Annotated[
+    int | None,
+    typer.Option(
+        "--max-request-bytes",
+        min=1,
+        max=REQUEST_SIZE_BYTES_CEILING,
+        metavar="BYTES",
+        help="Accept writes of this size, like etcd's option (initially 1572864).",
+    ),
+]
 
 group = command_group("etcd", CLUSTER, "Manage the keyspaces that serve etcd's API, and migrate from etcd.")
 
@@ -87,6 +108,18 @@ def _retention_text(info: KeyspaceInfo) -> str:
     )
 
 
+def _limits(operations: int | None, size_bytes: int | None) -> dict[str, int]:
+    """Return the fields of `KeyspaceLimits`, in which 0 keeps the current value."""
+    return {"txn_operations_max": operations or 0, "request_size_bytes_max": size_bytes or 0}
+
+
+def _limits_text(info: KeyspaceInfo) -> str:
+    limits = info.request_limits
+    return (
+        f"{count_text(limits.txn_operations_max, 'operation')} and {size_text(limits.request_size_bytes_max)}"
+    )
+
+
 def _status_json(status: KeyspaceStatus) -> dict[str, Any]:
     from kvapi.v1.keyspaces_pb2 import KeyspaceState
 
@@ -104,6 +137,7 @@ def _status_json(status: KeyspaceStatus) -> dict[str, Any]:
             "revisions": info.retention.revisions,
             "size_bytes_max": info.retention.size_bytes_max,
         },
+        "limits": _limits(info.request_limits.txn_operations_max, info.request_limits.request_size_bytes_max),
         "shard": status.shard,
         "endpoints": {endpoint.node: endpoint.url for endpoint in info.endpoints},
     }
@@ -116,6 +150,8 @@ def create(
     age: AgeOption = None,
     revisions: RevisionsOption = None,
     size_mib: SizeOption = None,
+    operations: OperationsOption = None,
+    request_bytes: RequestSizeOption = None,
 ) -> Result:
     """Create an empty keyspace.
 
@@ -124,7 +160,7 @@ def create(
     """
     retention = _retention(age, revisions, size_mib)
     with _open_keyspace(context, name) as keyspace:
-        keyspace.change(create={"retention": retention})
+        keyspace.change(create={"retention": retention, "request_limits": _limits(operations, request_bytes)})
         status = keyspace.status()
     advice = f"nodes serve it on the port in their setting etcd.listen.{name}; see kvctl etcd list"
     return Result(_status_json(status), [f"created keyspace {name} in shard {status.shard}", Notice(advice)])
@@ -148,15 +184,16 @@ def list_(context: Context) -> Result:
             size_text(shown["history_size_bytes"]),
             shown["compacted_revision"] or "",
             _retention_text(status.info),
+            _limits_text(status.info),
             shown["shard"],
             " ".join(shown["endpoints"].values()),
         ]
         for status, shown in zip(statuses, data, strict=True)
     ]
     headers = ["name", "state", "revision", "keys", "size", "history"]
-    headers += ["compacted", "retention", "shard", "endpoints"]
+    headers += ["compacted", "retention", "limits", "shard", "endpoints"]
     table = Table(
-        headers, rows, right="revision keys size history compacted shard", wide="compacted retention"
+        headers, rows, right="revision keys size history compacted shard", wide="compacted retention limits"
     )
     return Result(
         {"keyspaces": data}, [table if rows else "no keyspaces; create one: kvctl etcd create NAME"]
@@ -170,20 +207,23 @@ def set_(
     age: AgeOption = None,
     revisions: RevisionsOption = None,
     size_mib: SizeOption = None,
+    operations: OperationsOption = None,
+    request_bytes: RequestSizeOption = None,
 ) -> Result:
-    """Change how much history a keyspace keeps. Settings that are not given keep their values."""
+    """Change a keyspace's history or limits. Settings that are not given keep their values."""
     retention = _retention(age, revisions, size_mib)
-    if not any(retention.values()):
+    if not (any(retention.values()) or operations or request_bytes):
         raise usage(
-            "give at least one of --history-age, --history-revisions and --history-size-mib",
+            "give at least one of --history-age, --history-revisions, --history-size-mib, --max-txn-ops and "
+            "--max-request-bytes",
             "kvctl etcd list -o wide shows the current values",
         )
     with _open_keyspace(context, name) as keyspace:
         keyspace.change(retain=retention)
+        keyspace.change(set_limits=_limits(operations, request_bytes))
         status = keyspace.status()
-    return Result(
-        _status_json(status), [f"keyspace {name} keeps a history of {_retention_text(status.info)}"]
-    )
+    history = f"keyspace {name} keeps a history of {_retention_text(status.info)}"
+    return Result(_status_json(status), [history, f"a request may have {_limits_text(status.info)}"])
 
 
 @command(group, "drop", timeout=OperationTimeout)

@@ -18,7 +18,7 @@ OPTIONS: list[tuple[str, Any]] = [
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.min_reconnect_backoff_ms", 1_000),
     ("grpc.max_reconnect_backoff_ms", 250),
-    ("grpc.max_receive_message_length", 16 * 1024 * 1024),
+    ("grpc.max_receive_message_length", 24 * 1024 * 1024),
     ("grpc.use_local_subchannel_pool", 1),
 ]
 """Channel options that reconnect quickly, because a starting node briefly refuses connections.

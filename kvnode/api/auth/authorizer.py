@@ -11,10 +11,9 @@ from typing import Any, Final
 
 import kvwire
 from kvapi.v1 import members_pb2
-from kvnode import limits
 from kvnode.api.auth import policy
 from kvnode.api.auth.policy import DENY_ALL, POLICIES
-from kvnode.api.methods import may_write
+from kvnode.api.methods import may_write, request_size_bytes_max
 from kvnode.api.validation.malformed import MalformedRequest
 from kvnode.codec.messages import BatchRequest, KeyspaceRequest
 from kvnode.errors import KvnodeError, OutcomeUnknown, PermissionDenied, Unauthenticated, Unavailable
@@ -38,6 +37,7 @@ class MethodAuthorizer:
     def __init__(self, authenticator: Authenticator, path: str) -> None:
         self._authenticator = authenticator
         self.path = path
+        self.request_size_bytes_max = request_size_bytes_max(path)
         self.policy = POLICIES.get(path, DENY_ALL)
         self.runs_to_completion = bool(self.policy.permission) and self.policy.audited == CHANGE
         """True for administrative changes, which are not reauthorized while they run.
@@ -197,7 +197,7 @@ def check_headers(authorizers: dict[str, MethodAuthorizer], call: kvwire.ServerC
         return True
     try:
         if not authorizer.caller_of(call).permissions.peer:
-            call.message_size_max = limits.REQUEST_SIZE_BYTES_MAX
+            call.message_size_max = authorizer.request_size_bytes_max
         call.server.unauthenticated.pop(link, None)
     except KvnodeError as error:
         finish(call, authorizer.audit_denial(error, link.peer))

@@ -30,7 +30,7 @@ from kvnode.shard.budget import Budget, SpaceAllowance, WorkMeter, write_cost
 from kvnode.shard.evaluate import Write, check_lease_keys, written_keys
 from kvnode.shard.expiry import REVOKED, Expiry
 from kvnode.shard.keyspace.evaluate import Evaluation
-from kvnode.shard.keyspace.history import ACTIVE, DROPPING, FOLLOWING, Keyspace, Keyspaces
+from kvnode.shard.keyspace.history import ACTIVE, DROPPING, FOLLOWING, Keyspace, Keyspaces, revision_bound
 from kvnode.shard.keyspace.leases import find_lease, lease_name, leases_of, suspend_lease, usable_lease
 from kvnode.shard.keyspace.requests import NO_END, Footprint, bounds_of, operations_of
 from kvnode.shard.keyspace.view import Item, live
@@ -130,6 +130,9 @@ class KeyspaceEntry:
         response = KeyspaceResponse(done=EtcdHeaderResponse(header=header))
         if request.create is not None:
             keyspace = self._create(request.keyspace, request.create)
+        elif request.set_limits is not None:
+            keyspace = machine.keyspaces.get(request.keyspace, 0)
+            keyspace.set_limits(request.set_limits)
         elif request.retain is not None or request.drop is not None or request.announce is not None:
             keyspace = machine.keyspaces.get(request.keyspace, 0)
             self._configure(keyspace, request)
@@ -159,10 +162,10 @@ class KeyspaceEntry:
         evaluation = Evaluation(machine, machine.expiry, keyspace, request, True)
         for _ in evaluation.run():
             pass
-        if evaluation.size_bytes > limits.KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX:
+        if evaluation.size_bytes > keyspace.write_response_size_bytes_max:
             raise KeyspaceError(
                 f"the response would have {evaluation.size_bytes} bytes, but a request that writes may "
-                f"return only {limits.KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX}; nothing was written. Read the "
+                f"return only {keyspace.write_response_size_bytes_max}; nothing was written. Read the "
                 "keys in a separate request, or leave out prev_kv",
                 kind="too_much_work",
             )
@@ -231,6 +234,7 @@ class KeyspaceEntry:
                 raise Overloaded(f"the deleted keys of an earlier keyspace {name} still exist; try again")
         keyspace = machine.keyspaces.create(name, self._now, FOLLOWING if create.following else ACTIVE)
         keyspace.retain(create.retention or KeyspaceRetention())
+        keyspace.set_limits(create.request_limits)
         return keyspace
 
     def _configure(self, keyspace: Keyspace, request: KeyspaceRequest) -> None:
@@ -322,9 +326,9 @@ class KeyspaceEntry:
             expiry = self._machine.expiry
             for lease in leases_of(expiry, keyspace):
                 expiry.leases.grant(lease, expiry.leases.active[lease].ttl_ms, expiry.lease_time_ms)
+            info.promoted_revision = info.revision
             if info.skips_at_promotion:
-                # After a restore or a recovery, the log index is above that event's time in microseconds.
-                keyspace.begin_generation(info.revision + self._index)
+                keyspace.begin_generation(revision_bound(info, self._now >> 16) + 1)
 
     def _new_changes(self, keyspace: Keyspace, copy: KeyspaceImport) -> list[tuple[EtcdKeyValue, int, bool]]:
         """Return the version, the ordinal and the kind of each event that is not stored yet."""

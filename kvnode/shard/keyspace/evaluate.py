@@ -374,10 +374,10 @@ class Evaluation:
     def _view(self, key: bytes, range_end: bytes, revision: int) -> View:
         start, end = bounds_of(self._keyspace.prefix, key, range_end)
         if revision > 0:
-            return View(self._rows, self._keyspace, revision, start, end, {})
+            return View(self._rows, self._keyspace, revision, start, end, {}, self._is_applying)
         keys = self._overlay_keys
         overlay = {own: self._overlay[own] for own in keys[bisect_left(keys, start) : bisect_left(keys, end)]}
-        return View(self._rows, self._keyspace, self.revision, start, end, overlay)
+        return View(self._rows, self._keyspace, self.revision, start, end, overlay, self._is_applying)
 
     # ---- limits --------------------------------------------------------------------------------------------
 

@@ -19,13 +19,15 @@ from librt.strings import BytesWriter, read_i64_be, write_i64_be
 
 from kvcommon.keyspaces import KEY_PREFIX, prefix_of
 from kvnode import limits
-from kvnode.codec.messages import EtcdKeyValue, KeyspaceInfo, KeyspaceRetention
+from kvnode.codec.messages import EtcdKeyValue, KeyspaceInfo, KeyspaceLimits, KeyspaceRetention
 from kvnode.codec.protobuf import signed, unsigned
 from kvnode.errors import Corrupt, KeyspaceError
 from kvnode.shard.budget import Budget, SpaceAllowance, WorkMeter, read_cost
+from kvnode.shard.keyspace.change_index import ChangeIndex
+from kvnode.shard.keyspace.request_limits import CEILINGS, DEFAULTS
 from kvnode.shard.placement import Table
 from kvnode.shard.row_layout import CHANGE, KEYSPACE
-from kvnode.shard.version import Version, decode_version, row_of
+from kvnode.shard.version import Version, decode_version, is_tombstone, row_of
 from kvnode.types import Hlc, Span
 
 ACTIVE: Final = 1
@@ -42,6 +44,10 @@ ROW_OVERHEAD_BYTES: Final = 24
 COLLECT_BATCH_SIZE_BYTES: Final = 256 * 1024
 """The approximate size of a batch of small changes."""
 COLLECT_BATCHES_MAX: Final = 16
+REVISIONS_PER_MS_MAX: Final = 100
+"""No keyspace sustains this rate. A restore relies on that to skip the revisions of the lost cluster."""
+REVISIONS_EPOCH_MS: Final = 1_767_225_600_000
+"""The start of 2026. Counted from there, revisions keep to lua-cjson's 14 digits until September 2057."""
 _CHANGE_OVERHEAD_BYTES: Final = 160
 """The approximate size of a change without its key and its values."""
 _FIELDS_SIZE: Final = 24
@@ -70,6 +76,16 @@ class Change:
         """The size of the stored row."""
         return len(self._row)
 
+    @property
+    def existed(self) -> bool:
+        """True if the key had a value before the change."""
+        return self._old_at < len(self._row)
+
+    @property
+    def exists(self) -> bool:
+        """True if the key has a value after the change."""
+        return not is_tombstone(self._row[self._row_at : self._row_at + 1])
+
     def time(self) -> Hlc:
         """Return the timestamp of the log entry that made the change."""
         return unsigned(read_i64_be(self._row, 0))
@@ -80,7 +96,7 @@ class Change:
 
     def old(self) -> Version | None:
         """Return the version before the change, or None if the key did not exist."""
-        return decode_version(self._row[self._old_at :]) if self._old_at < len(self._row) else None
+        return decode_version(self._row[self._old_at :]) if self.existed else None
 
 
 def _encode_change(time: Hlc, key: bytes, row: bytes, old: Version | None) -> bytes:
@@ -93,6 +109,16 @@ def _encode_change(time: Hlc, key: bytes, row: bytes, old: Version | None) -> by
     if old is not None:
         out.write(row_of(old))
     return out.getvalue()
+
+
+def revision_bound(info: KeyspaceInfo, now_ms: int) -> int:
+    """Return a revision that no copy of the keyspace, in any cluster, has exceeded by now (invariant 25).
+
+    The bound is the same for all backups of the keyspace, and grows faster than the revision does. It thus
+    also covers the clusters that were restored earlier, whichever backups they have used.
+    """
+    since_creation = max(0, now_ms - (info.created >> 16)) * REVISIONS_PER_MS_MAX
+    return max((now_ms - REVISIONS_EPOCH_MS) * REVISIONS_PER_MS_MAX, info.promoted_revision + since_creation)
 
 
 class Keyspace:
@@ -110,6 +136,11 @@ class Keyspace:
             age_ms=AGE_MS_DEFAULT, revisions=REVISIONS_DEFAULT, size_bytes_max=SIZE_BYTES_MAX_DEFAULT
         )
         self.retain(info.retention or self.retention)
+        # A migration cannot ask etcd for its limits, and must not make them stricter.
+        self.request_limits = CEILINGS if info.state == FOLLOWING else DEFAULTS
+        self.set_limits(info.request_limits)
+        self.index = ChangeIndex(info.revision, meter)
+        """The history by key. It is not replicated state, so applying an entry must not read it."""
         self.counts: dict[tuple[int, bytes, bytes], int] = {}
         """Recent key counts by revision, start and end, so that paging does not count a range repeatedly.
 
@@ -128,6 +159,21 @@ class Keyspace:
             revisions=wanted.revisions or before.revisions,
             size_bytes_max=wanted.size_bytes_max or before.size_bytes_max,
         )
+
+    def set_limits(self, wanted: KeyspaceLimits | None) -> None:
+        """Change the limits on requests that are not 0 in `wanted`."""
+        before = self.request_limits
+        wanted = wanted or before
+        self.request_limits = self.info.request_limits = KeyspaceLimits(
+            txn_operations_max=wanted.txn_operations_max or before.txn_operations_max,
+            request_size_bytes_max=wanted.request_size_bytes_max or before.request_size_bytes_max,
+        )
+
+    @property
+    def write_response_size_bytes_max(self) -> int:
+        """The size of the keys and values that a write may return. The largest value fits."""
+        raised_bytes = max(0, self.request_limits.request_size_bytes_max - DEFAULTS.request_size_bytes_max)
+        return limits.KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX + raised_bytes
 
     # ---- reading -------------------------------------------------------------------------------------------
 
@@ -154,16 +200,31 @@ class Keyspace:
 
     def change(self, revision: int, ordinal: int) -> Change | None:
         """Return a change of a revision, or None if the revision has fewer changes or was deleted."""
-        row = self._table.get(self._change_key(revision, ordinal))
+        row = self._table.get(self.change_key(revision, ordinal))
         self._meter.total += read_cost(b"", 0 if row is None else len(row))
         return None if row is None else Change(row)
 
+    def index_back_to(self, revision: int, work_max: int) -> bool:
+        """Index older changes. Return True once the index reaches `revision`, or as far as it may."""
+        info = self.info
+        budget = Budget(self._meter, work_max)
+        while (backfill := self.index.backfill_for(revision, info.compacted, info.revision)) is not None:
+            if budget.left <= 0:
+                return False
+            change = self.change(backfill.revision, backfill.ordinal)
+            if change is None:
+                backfill.end_revision()
+            else:
+                backfill.add(change.key, change.existed, change.exists)
+        return True
+
     def history_span(self, revision: int, work_max: int) -> Span:
         """Return the span of the changes from `revision` on."""
-        first = self._change_key(min(revision, self.info.revision + 1), 0)
+        first = self.change_key(min(revision, self.info.revision + 1), 0)
         return Span(first, self._change_prefix + b"\xff", work_max, work_max)
 
-    def _change_key(self, revision: int, ordinal: int) -> bytes:
+    def change_key(self, revision: int, ordinal: int) -> bytes:
+        """Return the key of a change's row."""
         out = BytesWriter()
         out.write(self._change_prefix)
         write_i64_be(out, revision)
@@ -221,7 +282,7 @@ class Keyspace:
         info = self.info
         info.compacted = info.revision + 1
         for ordinal in range(self._ordinal):
-            key = self._change_key(info.revision, ordinal)
+            key = self.change_key(info.revision, ordinal)
             info.history_size_bytes -= len(key) + len(self._table.get(key) or b"") + ROW_OVERHEAD_BYTES
             self._table.delete(key)
 
@@ -229,10 +290,11 @@ class Keyspace:
         self, revision: int, ordinal: int, time: Hlc, key: bytes, row: bytes, old: Version | None
     ) -> None:
         """Add a change at the given place. `old` is None if the key did not exist."""
-        change_key = self._change_key(revision, ordinal)
+        change_key = self.change_key(revision, ordinal)
         change = _encode_change(time, key, row, old)
         self._table.put(change_key, change)
         self.info.history_size_bytes += len(change_key) + len(change) + ROW_OVERHEAD_BYTES
+        self.index.add(key, revision, ordinal, old is not None, not is_tombstone(row))
 
     def count_write(self, key: bytes, value: bytes | None, old: Version | None) -> None:
         """Update the number and the size of the keys."""
@@ -278,7 +340,7 @@ class Keyspace:
         info = self.info
         if info.oldest_revision > self._last_expendable(is_urgent):
             return None
-        return self._change_key(info.oldest_revision, info.oldest_ordinal)
+        return self.change_key(info.oldest_revision, info.oldest_ordinal)
 
     def has_expendable(self, now: Hlc, is_urgent: bool) -> bool:
         """Return True if `collect` has work to do."""
@@ -305,7 +367,7 @@ class Keyspace:
                 continue
             if not is_urgent and not self._is_expendable(change, now):
                 return
-            key = self._change_key(info.oldest_revision, info.oldest_ordinal)
+            key = self.change_key(info.oldest_revision, info.oldest_ordinal)
             self._table.delete(key)
             freed = len(key) + change.size_bytes + ROW_OVERHEAD_BYTES
             info.history_size_bytes = max(0, info.history_size_bytes - freed)
@@ -316,7 +378,7 @@ class Keyspace:
     def _revision_after_gap(self) -> int:
         """Return the next revision that may have changes. `begin_generation` skips too many to try each."""
         first = self.info.oldest_revision + 1
-        for key, _ in self._table.scan(self._change_key(first, 0), self._change_prefix + b"\xff"):
+        for key, _ in self._table.scan(self.change_key(first, 0), self._change_prefix + b"\xff"):
             return read_i64_be(key, len(self._change_prefix))
         return max(first, self.info.revision + 1)
 

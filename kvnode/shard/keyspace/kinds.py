@@ -50,6 +50,7 @@ KINDS: Final = {
     "list_shard": Kind(Access.LIST, None),
     "create": Kind(Access.ADMIN, Growth.ADDS),
     "retain": Kind(Access.ADMIN, Growth.FREES),
+    "set_limits": Kind(Access.ADMIN, Growth.FREES),
     "drop": Kind(Access.ADMIN, Growth.FREES),
     "copy": Kind(Access.ADMIN, Growth.ADDS),
     "announce": Kind(Access.ADMIN, Growth.FREES),

@@ -41,6 +41,7 @@ YEAR_S = 365 * 86_400
 async def filled(cluster: SimulatedCluster) -> Caller:
     """Create a keyspace with an overwritten, a deleted and a leased key, and a lease without keys."""
     etcd = await create(cluster, age_ms=123_000)
+    await etcd.change(set_limits={"txn_operations_max": 300})
     await etcd.call("LeaseGrant", ID=7, TTL=30)
     await etcd.call("LeaseGrant", ID=-8, TTL=YEAR_S)
     for key in (b"a", b"gone", b"a"):
@@ -64,7 +65,7 @@ async def check_new_generation(etcd: Caller, saved: Any, lost_revision: int) -> 
     listed = await etcd.list()
     revision = listed.header.revision
     assert list(listed.kvs) == list(saved.kvs)
-    assert revision > lost_revision
+    assert lost_revision < revision < 10**14
     assert listed.header.cluster_id != saved.header.cluster_id
     for old in (saved.header.revision, lost_revision + 1):
         with pytest.raises(EtcdError, match=COMPACTED):
@@ -94,6 +95,7 @@ def test_restore_keeps_keys_and_leases_and_reuses_no_revision(take: Any, shards:
             2,
             info.size_bytes,
         )
+        assert restored.request_limits == info.request_limits
         assert not history_rows(cluster)
         await check_new_generation(etcd, saved, saved.header.revision + 1_000_000)
         renewals = etcd.stream("LeaseKeepAlive")
@@ -180,7 +182,7 @@ def test_prepared_transaction_gets_a_revision_that_the_lost_cluster_never_issued
     async def after(cluster: SimulatedCluster) -> None:
         listed = await Caller(cluster).list()
         revision = listed.header.revision - 1
-        assert revision > EPOCH_MS * 1000
+        assert revision > 1_000_000
         assert list(listed.kvs) == [
             pb.EtcdKeyValue(
                 key=b"new", value=b"txn", create_revision=revision, mod_revision=revision, version=1
@@ -225,6 +227,27 @@ def test_restored_migration_continues_and_skips_revisions_when_it_is_promoted() 
         await check_new_generation(etcd, saved, 1_000_000)
 
     in_restored_cluster(in_cluster(before), after)
+
+
+def test_older_backup_of_a_migrated_keyspace_gives_no_head_start() -> None:
+    """etcd's revision is ahead of the clock's count, and the newer backup is restored after the older one."""
+    migrated_at = 10**13
+
+    async def before(cluster: SimulatedCluster, kv: AsyncClient) -> list[Backup]:
+        etcd = Caller(cluster)
+        await etcd.change(create=KeyspaceCreate(following=True))
+        await etcd.change(copy=KeyspaceImport(revision=migrated_at))
+        await etcd.change(copy=KeyspaceImport(promote=True))
+        older = await take_backup(cluster)
+        await asyncio.sleep(10)
+        return [older, await take_backup(cluster)]
+
+    async def after(cluster: SimulatedCluster) -> int:
+        assert keyspace_on(cluster).info.promoted_revision == migrated_at
+        return int((await Caller(cluster).list()).header.revision)
+
+    older, newer = (in_restored_cluster(backup, after) for backup in in_cluster(before))
+    assert migrated_at < older == newer
 
 
 def test_backup_without_keyspaces_restores_their_keys_as_native_keys() -> None:

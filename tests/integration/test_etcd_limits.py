@@ -1,0 +1,118 @@
+"""Tests a keyspace's highest limits on real nodes, through every path that stores or sends a request."""
+
+from __future__ import annotations
+
+import base64
+import json
+import random
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvcommon.keyspaces import REQUEST_SIZE_BYTES_CEILING, TXN_OPERATIONS_CEILING, prefix_of
+from kvctl.playground.cluster import Playground
+from kvctl.playground.files import KEYSPACE
+from tests.support import harness
+from tests.support.cluster import STABLE_LEADERS, start_cluster
+from tests.support.etcd import TIMEOUT_S, EtcdClient, start_etcd
+from tests.support.keyspaces import put_op, range_op
+from tests.support.restored import create_replacement_cluster, restore
+from tests.support.secured import kvctl
+
+CEILINGS = (f"--max-txn-ops={TXN_OPERATIONS_CEILING}", f"--max-request-bytes={REQUEST_SIZE_BYTES_CEILING}")
+SETTINGS = {**harness.SMALL_STORAGE, **harness.EARLY_SNAPSHOTS, **STABLE_LEADERS}
+KEY = b"large"
+NATIVE_KEY = prefix_of(KEYSPACE) + KEY
+
+
+def largest(seed: int) -> bytes:
+    """Return a value that just fits into a small transaction."""
+    return random.Random(seed).randbytes(REQUEST_SIZE_BYTES_CEILING - 100)
+
+
+def text(data: bytes) -> str:
+    return base64.b64encode(data).decode()
+
+
+def post(address: str, path: str, members: dict[str, Any]) -> Any:
+    """Call the JSON gateway."""
+    request = urllib.request.Request(f"http://{address}/v3/{path}", json.dumps(members).encode())
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
+        request, timeout=TIMEOUT_S
+    ) as body:
+        return json.load(body)
+
+
+@pytest.fixture(scope="module")
+def pair() -> Iterator[Playground]:
+    """Run two nodes, of which only one has a replica of the keyspace."""
+    with start_cluster(2, {**SETTINGS, "cluster.replication_factor": 1}, shards=1, etcd=True) as cluster:
+        kvctl(cluster, "etcd", "set", KEYSPACE, *CEILINGS)
+        yield cluster
+
+
+def test_largest_value_is_written_read_and_watched_at_both_nodes(pair: Playground) -> None:
+    for address in pair.etcd_endpoints:
+        first = int(
+            post(address, "kv/put", {"key": text(KEY), "value": text(largest(0))})["header"]["revision"]
+        )
+        with EtcdClient(address) as etcd, etcd.stream("Watch") as watch:
+            update = {
+                "compare": [{"key": KEY, "target": "MOD", "mod_revision": first}],
+                "success": [put_op(KEY, largest(1))],
+                "failure": [range_op(key=KEY)],
+            }
+            assert etcd.call("Txn", **update).succeeded
+            [found] = etcd.call("Txn", **update).responses[0].response_range.kvs
+            assert found.value == largest(1)
+            watch.send(create_request={"key": KEY, "start_revision": first + 1, "prev_kv": True})
+            assert watch.receive().created
+            [event] = watch.receive().events
+            assert (event.prev_kv.value, event.kv.value) == (largest(0), largest(1))
+        assert post(address, "kv/range", {"key": text(KEY)})["kvs"][0]["value"] == text(largest(1))
+
+
+def test_native_clients_read_the_largest_value(pair: Playground) -> None:
+    with EtcdClient(pair.etcd_endpoints[0]) as etcd, harness.connect_sync(pair) as kv:
+        etcd.call("Put", key=KEY, value=largest(2))
+        assert kv.get_many([NATIVE_KEY, "missing"])[NATIVE_KEY].value == largest(2)
+        assert [item.value for item in kv.range(prefix=NATIVE_KEY)] == [largest(2)]
+        with kv.watch(NATIVE_KEY, with_previous=True) as watch:
+            etcd.call("Put", key=KEY, value=largest(3))
+            change = watch.next(harness.CONVERGENCE_TIMEOUT_S)
+        assert (change.previous.value, change.kv.value) == (largest(2), largest(3))
+
+
+def test_migrated_largest_value_survives_snapshot_restart_and_backup(tmp_path: Path) -> None:
+    """While n3 is down, the history gets a row that has two of the largest values."""
+    backup = tmp_path / "backup"
+    with start_cluster(directory=tmp_path / "old", shards=1, settings=SETTINGS, etcd=True) as old:
+        kvctl(old, "etcd", "drop", KEYSPACE, "--yes")
+        old.kill("n3")
+        with start_etcd(*CEILINGS) as source, EtcdClient(source) as etcd:
+            for seed, step in enumerate((("follow", "--once"), ("promote",))):
+                etcd.call("Put", key=KEY, value=largest(seed))
+                kvctl(old, "etcd", *step, KEYSPACE, "--from", source)
+        with EtcdClient(old.etcd_endpoints[0]) as etcd:
+            etcd.call("Txn", success=[put_op(b"%d" % number) for number in range(300)])
+            for _ in range(100):
+                etcd.call("Put", key=b"small")
+        old.start("n3")
+        harness.await_log(old, "n3", "snapshot installed")
+        with EtcdClient(old.etcd_endpoints[0]) as etcd:
+            etcd.call("Put", key=KEY, value=largest(2))
+        harness.await_agreement(old)
+        old.kill("n3")
+        old.start("n3")
+        harness.await_agreement(old)
+        with EtcdClient(old.etcd_endpoints[2]) as etcd:
+            for seed, revision in ((1, 3), (2, 0)):
+                [found] = etcd.call("Range", key=KEY, revision=revision, serializable=True).kvs
+                assert found.value == largest(seed)
+        kvctl(old, "backup", backup)
+    restore(backup, new := create_replacement_cluster(old, "new", 1))
+    with new, harness.connect_sync(new, 60) as kv:
+        assert kv.get(NATIVE_KEY).value == largest(2)

@@ -1,0 +1,130 @@
+"""Tests a keyspace's equivalents of etcd's `--max-txn-ops` and `--max-request-bytes`."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from kvapi.v1 import etcd_pb2
+from kvclient import AsyncClient
+from kvcommon.keyspaces import REQUEST_SIZE_BYTES_CEILING, TXN_OPERATIONS_CEILING
+from kvnode.etcd import gateway, gateway_json
+from tests.sim.cluster import SimulatedCluster
+from tests.sim.directed.etcd.caller import Caller, EtcdError, create, keyspace_on
+from tests.sim.restores import in_cluster
+from tests.support.keyspaces import delete_op, put_op, range_op
+
+TOO_MANY = "etcdserver: too many operations in txn request"
+TOO_LARGE = "etcdserver: request is too large"
+MIB = 1 << 20
+
+
+def puts(count: int) -> list[Any]:
+    return [put_op(b"%d" % number) for number in range(count)]
+
+
+async def refusal(etcd: Caller, name: str, /, **fields: Any) -> str:
+    with pytest.raises(EtcdError) as raised:
+        await etcd.call(name, **fields)
+    return str(raised.value)
+
+
+def test_limit_of_operations_applies_at_every_node_as_soon_as_it_is_set() -> None:
+    async def test(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+        admin = await create(cluster)
+        for limit in (128, 300, 5):
+            if limit != 128:
+                await admin.change(set_limits={"txn_operations_max": limit})
+            for node in cluster.nodes:
+                etcd = Caller(cluster, node)
+                await etcd.call("Txn", success=puts(limit))
+                await etcd.call("Txn", success=[range_op(key=b"a")] * limit)
+                for fields in (
+                    {"failure": puts(limit + 1)},
+                    {"success": [range_op(key=b"a")] * (limit + 1)},
+                    {"compare": [{"key": b"a"}] * (limit + 1)},
+                    {"success": [{"request_txn": {"success": puts(limit)}}]},
+                ):
+                    assert await refusal(etcd, "Txn", **fields) == TOO_MANY
+        assert await refusal(admin, "Txn", success=puts(1) * 6) == TOO_MANY
+        assert "duplicate key" in await refusal(admin, "Txn", success=puts(1) * 5)
+
+    in_cluster(test, nodes=3)
+
+
+def test_write_above_the_size_limit_gets_etcds_errors_and_stays_out_of_the_log() -> None:
+    async def test(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+        etcd = await create(cluster)
+        assert await refusal(etcd, "Put", key=b"a", value=bytes(3 * MIB // 2)) == TOO_LARGE
+        await etcd.change(set_limits={"request_size_bytes_max": 1_000})
+        await etcd.put(b"a", bytes(900))
+        log = cluster.node("n1").replicas[0].raft.log
+        last_index = log.last_index
+        assert (
+            await refusal(etcd, "Txn", success=[put_op(key, bytes(600)) for key in (b"a", b"b")]) == TOO_LARGE
+        )
+        error = await refusal(etcd, "Put", key=b"a", value=bytes(MIB))
+        assert error == f"grpc: received message larger than max ({MIB + 7} vs. {1_000 + MIB // 2})"
+        assert log.last_index == last_index
+        assert keyspace_on(cluster).request_limits.txn_operations_max == 128
+
+    in_cluster(test)
+
+
+@pytest.mark.slow
+def test_largest_transaction_fits_the_decoder_and_the_work_budget() -> None:
+    keys = [b"%d" % number for number in range(TXN_OPERATIONS_CEILING)]
+
+    async def test(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+        etcd = Caller(cluster)
+        await etcd.change(create={"request_limits": {"txn_operations_max": len(keys)}})
+        compares = [{"key": key, "version": 0} for key in keys]
+        reads = [range_op(key=key) for key in keys]
+        assert (await etcd.call("Txn", compare=compares, success=puts(len(keys)), failure=reads)).succeeded
+        assert await refusal(etcd, "Txn", success=puts(3 * len(keys))) == TOO_MANY
+
+    in_cluster(test)
+
+
+def test_gateway_parses_a_transaction_with_the_most_puts() -> None:
+    operations = [{"request_put": {"key": "YQ==", "value": "YQ=="}}] * TXN_OPERATIONS_CEILING
+    splitter = gateway_json.Splitter(gateway.REQUEST_SIZE_BYTES_MAX)
+    splitter.feed(json.dumps({"success": operations}).encode())
+    parsed = gateway_json.parse(etcd_pb2.EtcdTxnRequest, splitter.next_object() or b"")
+    assert len(etcd_pb2.EtcdTxnRequest.FromString(parsed).success) == TXN_OPERATIONS_CEILING
+
+
+@pytest.mark.parametrize(
+    "wanted",
+    [
+        {"txn_operations_max": TXN_OPERATIONS_CEILING + 1},
+        {"request_size_bytes_max": REQUEST_SIZE_BYTES_CEILING + 1},
+    ],
+)
+def test_limit_above_the_ceiling_is_refused(wanted: dict[str, int]) -> None:
+    async def test(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+        for fields in ({"create": {"request_limits": wanted}}, {"set_limits": wanted}):
+            with pytest.raises(EtcdError, match="highest possible limit"):
+                await Caller(cluster).change(**fields)
+
+    in_cluster(test)
+
+
+@pytest.mark.parametrize(("key", "is_deleted"), [(b"a", False), (b"b", True), (b"f1", True), (b"g", False)])
+def test_put_is_checked_against_the_overlapping_deletes_of_nested_transactions(
+    key: bytes, is_deleted: bool
+) -> None:
+    async def test(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+        etcd = await create(cluster)
+        ranges = ((b"e", b"g"), (b"b", b"c"), (b"x", b"y"), (b"b1", b"f"), (b"c", b"d"))
+        nested = [
+            {"request_txn": {"success": [delete_op(key=start, range_end=end)]}} for start, end in ranges
+        ]
+        if is_deleted:
+            assert "duplicate key" in await refusal(etcd, "Txn", success=[*nested, put_op(key)])
+        else:
+            await etcd.call("Txn", success=[*nested, put_op(key)])
+
+    in_cluster(test)
