@@ -14,6 +14,7 @@ from __future__ import annotations
 import argparse
 import statistics
 import sys
+from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
 from typing import Any
@@ -124,9 +125,12 @@ def past_list_costs_ms(system: System) -> list[float]:
     return costs
 
 
-def compare_past_reads(clusters: Clusters) -> int:
+def compare_past_reads(python: Sequence[str], etcd: str) -> int:
     """Print a row for each kind of later change, and return the exit code."""
-    ours, theirs = (past_list_costs_ms(clusters.get(name)) for name in ("keyspace", "etcd"))
+    with KvnodeKeyspace(python) as keyspace:
+        ours = past_list_costs_ms(keyspace)
+    with Etcd(etcd) as reference:
+        theirs = past_list_costs_ms(reference)
     print("| Later changes | Ratio | CPU ms per list, kvnode | CPU ms per list, etcd |")
     print("|---|---|---|---|")
     ratios = [one / other for one, other in zip(ours, theirs, strict=True)]
@@ -145,10 +149,10 @@ def main(options: argparse.Namespace) -> int:
     """Run the benchmark and return the exit code."""
     etcd = etcd_program() or sys.exit("This benchmark needs etcd.")
     print(machine())
+    if options.past:
+        return compare_past_reads(options.python, etcd)
     if not options.disk:
         with closing(Clusters(options.python, etcd)) as clusters:
-            if options.past:
-                return compare_past_reads(clusters)
             return compare_throughput(clusters, options.only, options.rounds, options.seconds)
     with KvnodeKeyspace(options.python) as keyspace:
         sizes = disk_use_mib(keyspace)

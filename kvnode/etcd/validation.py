@@ -39,6 +39,7 @@ def check_request(request: KeyspaceRequest, shards: int) -> None:
     checker = _Checker(request.keyspace)
     if request.put is not None:
         checker.check_put(request.put)
+        check_size(request, CEILINGS)
     elif request.range is not None:
         checker.check_range(request.range)
     elif request.delete_range is not None:
@@ -48,13 +49,13 @@ def check_request(request: KeyspaceRequest, shards: int) -> None:
         checker.check_txn(request.txn)
         _Writes(request.txn.success)
         _Writes(request.txn.failure)
+        check_size(request, CEILINGS)
     elif request.changes is not None:
         checker.check_bounds(request.changes.key or b"\0", request.changes.range_end)
     elif request.copy is not None:
         checker.check_copy(request.copy)
     else:
         _check_settings(request)
-    check_size(request, CEILINGS)
 
 
 def _check_settings(request: KeyspaceRequest) -> None:

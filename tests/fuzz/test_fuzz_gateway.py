@@ -174,7 +174,7 @@ def test_a_corrupt_conversation_ends_without_an_internal_error(edits: list[tuple
         (chunked("auth/authenticate", b" " * 1025), 400, "too large"),
         (chunked("watch", b'{"a":"' + b"a" * gateway.REQUEST_SIZE_BYTES_MAX), 400, "too large"),
         (post(b'{"a":' + b"[" * 100), 400, "nested"),
-        (post(b'{"a":[' + b"1," * 40_000), 400, "commas"),
+        (post(b'{"a":[' + b"1," * gateway_json.TOKENS_MAX), 400, "commas"),
         (post(PUT + PUT), 400, "exactly one"),
         (post(PUT + b'{"a', size=1000), 400, "exactly one"),
         (post(b'{"a":0.' + b"1" * 40 + b"}"), 400, "a number has more"),

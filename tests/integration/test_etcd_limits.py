@@ -15,12 +15,12 @@ import pytest
 from kvcommon.keyspaces import REQUEST_SIZE_BYTES_CEILING, TXN_OPERATIONS_CEILING, prefix_of
 from kvctl.playground.cluster import Playground
 from kvctl.playground.files import KEYSPACE
-from tests.support import harness
-from tests.support.cluster import STABLE_LEADERS, start_cluster
+from tests.support import harness, secured
+from tests.support.cluster import STABLE_LEADERS, create_cluster, start_cluster
 from tests.support.etcd import TIMEOUT_S, EtcdClient, start_etcd
 from tests.support.keyspaces import put_op, range_op
 from tests.support.restored import create_replacement_cluster, restore
-from tests.support.secured import kvctl
+from tests.support.secured import as_admin, certify, kvctl
 
 CEILINGS = (f"--max-txn-ops={TXN_OPERATIONS_CEILING}", f"--max-request-bytes={REQUEST_SIZE_BYTES_CEILING}")
 SETTINGS = {**harness.SMALL_STORAGE, **harness.EARLY_SNAPSHOTS, **STABLE_LEADERS}
@@ -114,5 +114,13 @@ def test_migrated_largest_value_survives_snapshot_restart_and_backup(tmp_path: P
                 assert found.value == largest(seed)
         kvctl(old, "backup", backup)
     restore(backup, new := create_replacement_cluster(old, "new", 1))
-    with new, harness.connect_sync(new, 60) as kv:
-        assert kv.get(NATIVE_KEY).value == largest(2)
+    with new, harness.connect_sync(new) as kv:
+        assert kv.get(NATIVE_KEY, timeout=TIMEOUT_S).value == largest(2)
+
+
+def test_node_with_tls_accepts_the_largest_value_of_a_migration(tmp_path: Path) -> None:
+    """With TLS, the node limits the size of a message by its caller and its method."""
+    cluster = create_cluster(tmp_path / "cluster", 1, 1, secured.SETTINGS, "kvwire")
+    with as_admin(certify(cluster)), cluster, start_etcd(*CEILINGS) as source, EtcdClient(source) as etcd:
+        etcd.call("Put", key=KEY, value=largest(0))
+        kvctl(cluster, "etcd", "follow", "--once", KEYSPACE, "--from", source)

@@ -59,16 +59,16 @@ class _Segment:
 
     def add(self, key: bytes, revision: int, ordinal: int, existed: bool, exists: bool) -> None:
         out = BytesWriter()
+        write_i64_be(out, revision)
+        write_i64_be(out, ordinal << 2 | (_EXISTED if existed else 0) | (_EXISTS if exists else 0))
         earlier = self._records_by_key.get(key)
         if earlier is None:
+            self._records_by_key[key] = out.getvalue()
             self._keys.append(key)
             self._is_sorted = False
             self.size_bytes += len(key) + _KEY_OVERHEAD_BYTES
         else:
-            out.write(earlier)
-        write_i64_be(out, revision)
-        write_i64_be(out, ordinal << 2 | (_EXISTED if existed else 0) | (_EXISTS if exists else 0))
-        self._records_by_key[key] = out.getvalue()
+            self._records_by_key[key] = earlier + out.getvalue()
         self.last_revision = revision
         self.size_bytes += _RECORD_SIZE
         self._changes += 1
