@@ -33,7 +33,8 @@ def first_index(last_known: Index, known_at_ms: int, now_ms: int) -> Index:
         known_at_ms: The timestamp of that data, in Unix milliseconds.
         now_ms: This host's time, in Unix milliseconds.
     """
-    return max(now_ms * 1000, last_known + _lost_max(1000, known_at_ms, now_ms) + 1)
+    lost_max = _lost_max(1000, known_at_ms, now_ms)
+    return max(now_ms * 1000, last_known + lost_max + 1)
 
 
 def first_revision(info: KeyspaceInfo, known_at_ms: int, now_ms: int) -> int:
