@@ -74,6 +74,7 @@ class Batch(Operation):
         self._results = [b""] * len(request.operations)
         self._missing = len(request.operations) + 1
         self._read_bytes = 0
+        self._exempt_bytes = 0
         self._full: Overloaded | None = None
         """The error for all further reads, once the response is full."""
         self._ranges = _Window(limits.BATCH_RANGES_MAX)
@@ -200,8 +201,11 @@ class Batch(Operation):
         Raise `Overloaded` if the batch is parked and the node has no room for the result.
         """
         self._read_bytes += size_bytes
-        # The first result always fits, because a keyspace's value may exceed the limit by itself.
-        if self._read_bytes > max(size_bytes, limits.BATCH_RESPONSE_SIZE_BYTES_MAX):
+        # One large value of a keyspace does not count. The SDK combines unrelated gets, so it would otherwise
+        # fail in every retry on a busy client, together with the gets after it.
+        if not self._exempt_bytes and 2 * size_bytes > limits.BATCH_RESPONSE_SIZE_BYTES_MAX:
+            self._exempt_bytes = size_bytes
+        if self._read_bytes - self._exempt_bytes > limits.BATCH_RESPONSE_SIZE_BYTES_MAX:
             self._stop_reads(
                 Overloaded(
                     f"the batch's response exceeds the limit of {limits.BATCH_RESPONSE_SIZE_BYTES_MAX} "

@@ -44,6 +44,9 @@ def first_revision(info: KeyspaceInfo, known_at_ms: int, now_ms: int) -> int:
     which a wrong clock in this or an earlier restore can cause.
     """
     lost_max = _lost_max(REVISIONS_PER_MS_MAX, known_at_ms, now_ms)
+    if is_clock_behind(known_at_ms, now_ms):
+        # The clock still advances, which keeps two restores of one backup apart.
+        lost_max += (now_ms - known_at_ms) * REVISIONS_PER_MS_MAX % UNKNOWN_ENTRIES
     return max(revision_bound(info, now_ms), info.revision + lost_max) + 1
 
 

@@ -175,6 +175,9 @@ class Proposer:
         limits.admit(size, limits.PROPOSED_SIZE_BYTES_MAX, "bytes of writes are waiting", node=self._me)
         growth = growth_of(command, lambda key: self._frees(replica, key))
         size_bytes = (len(data) + _kept_bytes(replica, command)) * copies
+        if command.keyspace is not None:
+            size_bytes += _replaced_bytes(replica, command.keyspace, len(data))
+            size_bytes += self._space.log_excess_bytes(len(data))
         if len(data) >= LONG_KEY_SIZE_BYTES_MIN and (link_bytes := _link_bytes_of(command)):
             self._space.admit_long_keys(len(data))
             size_bytes += link_bytes
@@ -329,6 +332,34 @@ def _history_bytes(replica: Replica, request: KeyspaceRequest) -> int:
                 kept_bytes = 0 if version is None else len(version.value or b"")
                 budget.reserve(write_cost(put.key, kept_bytes, version))
                 size_bytes += 2 * kept_bytes
+    return size_bytes
+
+
+def _replaced_bytes(replica: Replica, request: KeyspaceRequest, entry_size_bytes: int) -> int:
+    """Return the history's share of a migration's events, or of the values that a large write replaces.
+
+    The shard's space allowance covers the old values of other writes. It does not apply to a migration, and
+    it is too coarse for a write that takes most of the free space by itself.
+    """
+    size_bytes = 0
+    written: list[tuple[bytes, int]] = []
+    if request.copy is not None:
+        for event in request.copy.events:
+            if (kv := event.kv) is not None:
+                size_bytes += len(kv.key) + len(kv.value) + 3 * ROW_SIZE_BYTES
+                written.append((kv.key, len(kv.value)))
+    elif entry_size_bytes > limits.VALUE_SIZE_BYTES_MAX:
+        for operation in operations_of(request):
+            if (put := operation.request_put) is not None:
+                written.append((put.key, len(put.value)))
+    budget = Budget(replica.machine.meter, limits.ENTRY_WORK_MAX)
+    for key, new_bytes in written:
+        if budget.left < 0:  # Applying the entry will refuse it.
+            break
+        old = replica.machine.version(prefix_of(request.keyspace) + key)
+        budget.reserve(write_cost(key, new_bytes, old))
+        # A write in flight may replace the stored value first, probably with one of this write's size.
+        size_bytes += max(new_bytes, 0 if old is None else len(old.value or b""))
     return size_bytes
 
 

@@ -15,6 +15,7 @@ from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.codec.messages import KeyValue, RangeRequest, RangeResponse, encode_key_value
 from kvnode.codec.protobuf import write_blob
+from kvnode.routing.responses import text_of
 from kvnode.shard.budget import read_cost
 from kvnode.shard.read import count_live, pending_keys, visible_version
 from kvnode.shard.replica import Replica
@@ -162,7 +163,7 @@ class _Items:
             hlc=revisions[3],
             tentative=tentative,
             key_text=key.decode("utf-8", "replace") if self._text else "",
-            value_text=value.decode("utf-8", "replace") if self._text else "",
+            value_text=text_of(value) if self._text else "",
             ttl_ms=ttl_ms,
             lease=lease,
         )

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from kvapi.v1 import kv_pb2
+from kvnode import limits
 from kvnode.codec.messages import GetResponse, KeyValue, Served
 from kvnode.protocol.failure_detection.degradation import Degradation
 from kvnode.protocol.raft.role import Role
@@ -112,7 +113,12 @@ class Responses:
         )
 
 
+def text_of(value: bytes) -> str:
+    """Return a value's `value_text`. A keyspace's large value has none, because both might not fit."""
+    return value.decode(errors="replace") if len(value) <= limits.VALUE_SIZE_BYTES_MAX else ""
+
+
 def add_text(response: GetResponse | KeyValue, key: bytes) -> None:
     """Set `key_text` and `value_text` in a response, replacing bytes that are not valid UTF-8."""
     response.key_text = key.decode(errors="replace")
-    response.value_text = response.value.decode(errors="replace")
+    response.value_text = text_of(response.value)

@@ -24,7 +24,7 @@ from kvnode.shard.growth import adds_data
 from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
 from kvnode.shard.space_budget import Growth
-from kvnode.storage.capacity import capacity_of
+from kvnode.storage.capacity import LOG_SEGMENTS_MIN, capacity_of
 from kvnode.storage.disk import BALLAST_NAME, Disk, OutOfSpace
 from kvnode.storage.long_keys import LONG_KEY_FACTOR
 from kvnode.storage.memtable import Table
@@ -685,6 +685,13 @@ class Space:
         self._burst_room_bytes -= size_bytes
         if self._burst_room_bytes < 0:
             self.is_restricted = True
+
+    def log_excess_bytes(self, entry_size_bytes: int) -> int:
+        """Return the store's space that the WAL may take for an entry that is larger than a segment.
+
+        Such an entry enlarges its segment, which stays until the segment of the next one has been written.
+        """
+        return LOG_SEGMENTS_MIN * max(0, entry_size_bytes - self.storage.segment_size_bytes)
 
     def admit_long_keys(self, size_bytes: int) -> None:
         """Raise `Overloaded` if a write of `size_bytes` with long keys may find no room in the WAL.

@@ -62,6 +62,7 @@ from kvnode.shard.blocked_writes import BlockedWrites
 from kvnode.shard.budget import Budget, SpaceAllowance, WorkMeter, copy_cost, read_cost, write_cost
 from kvnode.shard.client_sessions import (
     LOST,
+    RESULT_OVERHEAD_BYTES,
     ClientSessions,
     CompareFailure,
     Result,
@@ -529,6 +530,9 @@ class StateMachine:
         return result
 
     def _record(self, index: Index, request: RequestId, result: Result) -> None:
+        size_bytes_max = limits.CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX - RESULT_OVERHEAD_BYTES
+        if isinstance(result, TxnResult) and len(result.response) > size_bytes_max:
+            result = LOST  # It would evict itself and all other results of its session.
         if isinstance(result, TxnResult) and len(result.response) > _SMALL_RESPONSE_SIZE_BYTES:
             if not self.space.take(len(result.response)):
                 result = LOST

@@ -10,6 +10,7 @@ import xxhash
 from kvapi.v1 import kv_pb2
 from kvnode.codec.messages import RangeRequest
 from kvnode.routing.ranges import range_bounds
+from kvnode.routing.responses import text_of
 from kvnode.shard.event_buffer import ORDINAL_MAX, Event, Source
 from kvnode.shard.state_machine import EVENTUAL
 from kvnode.shard.version import Version, decode_version, is_tombstone
@@ -127,7 +128,7 @@ class Filter:
                 item.value = version.value
         if self.text:
             item.key_text = key.decode(errors="replace")
-            item.value_text = item.value.decode(errors="replace")
+            item.value_text = text_of(item.value)
 
 
 def _kind_of(event: Event) -> Any:

@@ -10,15 +10,17 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 
+from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvcommon.keyspaces import REQUEST_SIZE_BYTES_CEILING, TXN_OPERATIONS_CEILING, prefix_of
 from kvctl.playground.cluster import Playground
 from kvctl.playground.files import KEYSPACE
 from tests.support import harness, secured
 from tests.support.cluster import STABLE_LEADERS, create_cluster, start_cluster
 from tests.support.etcd import TIMEOUT_S, EtcdClient, start_etcd
-from tests.support.keyspaces import put_op, range_op
+from tests.support.keyspaces import ALL, put_op, range_op
 from tests.support.restored import create_replacement_cluster, restore
 from tests.support.secured import as_admin, certify, kvctl
 
@@ -84,6 +86,40 @@ def test_native_clients_read_the_largest_value(pair: Playground) -> None:
             etcd.call("Put", key=KEY, value=largest(3))
             change = watch.next(harness.CONVERGENCE_TIMEOUT_S)
         assert (change.previous.value, change.kv.value) == (largest(2), largest(3))
+
+
+def test_largest_value_has_no_text_and_fits_into_any_batch(pair: Playground) -> None:
+    """With its text, the event would break the stream that all watches between the two nodes share."""
+    options = [("grpc.max_receive_message_length", -1)]
+    for address in pair.endpoints:
+        with EtcdClient(pair.etcd_endpoints[0]) as etcd, grpc.insecure_channel(address, options) as channel:
+            stub = kv_pb2_grpc.KVStub(channel)
+            watch = stub.Watch(iter([kv_pb2.WatchRequest(key=NATIVE_KEY, text=True)]), timeout=TIMEOUT_S)
+            next(watch)
+            etcd.call("Put", key=KEY, value=(value := largest(4)))
+            event = next(event for response in watch for event in response.events)
+            watch.cancel()
+            get = {"get": {"key": NATIVE_KEY, "text": True}}
+            listing = {"range": {"prefix": NATIVE_KEY, "text": True}}
+            small = {"get": {"key": b"missing"}}
+            got, listed = (
+                stub.Batch(kv_pb2.BatchRequest(operations=[small, read, small]), timeout=TIMEOUT_S).results
+                for read in (get, listing)
+            )
+            assert not any(result.HasField("error") for result in (*got, *listed))
+            for item in (event.item, got[1].get, listed[1].range.items[0]):
+                assert (item.value == value, len(item.value_text)) == (True, 0)
+
+
+def test_migration_copies_a_delete_that_is_too_much_work_for_one_entry(pair: Playground) -> None:
+    with start_etcd(*CEILINGS) as source, EtcdClient(source) as etcd:
+        for seed in range(3):
+            etcd.call("Put", key=b"%d" % seed, value=largest(seed))
+        kvctl(pair, "etcd", "follow", "--once", "copied", "--from", source)
+        etcd.call("Put", key=b"before")
+        etcd.call("DeleteRange", **ALL)
+        etcd.call("Txn", success=[put_op(b"after"), put_op(b"last")])
+        kvctl(pair, "etcd", "promote", "copied", "--from", source)
 
 
 def test_migrated_largest_value_survives_snapshot_restart_and_backup(tmp_path: Path) -> None:

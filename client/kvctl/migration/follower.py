@@ -166,7 +166,7 @@ class Follower:
             for events in changes:
                 for request in imports_of(events):
                     self._grant_new(event.kv for event in request.events)
-                    revision = self._keyspace.change(copy=request).done.header.revision
+                    revision = self._keyspace.copy(request)
                 yield revision
 
     def _catch_up(self, target: int) -> None:

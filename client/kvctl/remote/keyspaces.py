@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from itertools import pairwise
 from typing import Any
 
 from kvapi.v1 import keyspaces_pb2 as pb
@@ -33,6 +34,18 @@ class KeyspaceClient:
     def change(self, **operation: Any) -> pb.KeyspaceResponse:
         """Send a request that needs the role admin. The arguments are fields of `KeyspaceRequest`."""
         return _call(self._admin, "ChangeKeyspace", pb.KeyspaceRequest(keyspace=self.name, **operation))
+
+    def copy(self, request: pb.KeyspaceImport) -> int:
+        """Send keys or events to a following keyspace, and return its revision.
+
+        Only the keyspace knows the sizes of the values that events replace, so it may ask for single events.
+        """
+        try:
+            return self.change(copy=request).done.header.revision
+        except CliError as error:
+            if kind_of(error) != "too_much_work" or len(request.events) < 2:
+                raise
+        return max(self.copy(single) for single in _single_events(request))
 
     def status(self) -> pb.KeyspaceStatus:
         """Return the keyspace's current state. Raise `CliError` if it does not exist."""
@@ -94,6 +107,15 @@ def kind_of(error: CliError) -> str:
     If an earlier attempt of a change may have taken effect, this is the refusal of the last attempt.
     """
     return error.metadata.get("kind", "") if error.reason in ("KEYSPACE_ERROR", "OUTCOME_UNKNOWN") else ""
+
+
+def _single_events(request: pb.KeyspaceImport) -> Iterator[pb.KeyspaceImport]:
+    ordinal = request.first_ordinal
+    for event, following in pairwise(request.events):
+        # The copy is complete up to the revision before that of the following event.
+        yield pb.KeyspaceImport(events=[event], first_ordinal=ordinal, revision=following.kv.mod_revision - 1)
+        ordinal = ordinal + 1 if following.kv.mod_revision == event.kv.mod_revision else 0
+    yield pb.KeyspaceImport(events=request.events[-1:], first_ordinal=ordinal, revision=request.revision)
 
 
 def _call(admin: Admin, method: str, request: pb.KeyspaceRequest) -> pb.KeyspaceResponse:

@@ -310,6 +310,7 @@ class KeyspaceEntry:
             )
         if copy.promote and (last > whole or keyspace.change(whole + 1, 0) is not None):
             raise _diverged(keyspace, f"revision {whole + 1} is incomplete, so etcd is still changing")
+        self._check_work(keyspace, [kv for kv, _, _ in changes])
         written = copy.keys + [kv for kv, _, is_delete in changes if not is_delete]
         leases = {kv.lease: self._copied_lease(keyspace, kv.lease) for kv in written}
         for kv in copy.keys:
@@ -329,6 +330,21 @@ class KeyspaceEntry:
             info.promoted_revision = info.revision
             if info.skips_at_promotion:
                 keyspace.begin_generation(revision_bound(info, self._now >> 16) + 1)
+
+    def _check_work(self, keyspace: Keyspace, changed: list[EtcdKeyValue]) -> None:
+        """Refuse events that exceed the work budget. A small event may copy a large old value."""
+        if len(changed) < 2:  # A single event cannot be split, so it must always pass.
+            return
+        budget = Budget(self._machine.meter, limits.ENTRY_WORK_MAX)
+        for kv in changed:
+            key = keyspace.prefix + kv.key
+            budget.reserve(write_cost(key, len(kv.value), self._machine.version(key)))
+            if budget.left < 0:
+                raise KeyspaceError(
+                    f"the {len(changed)} events are too much work for one step, with the values that they "
+                    "replace; nothing was written. Send them one by one",
+                    kind="too_much_work",
+                )
 
     def _new_changes(self, keyspace: Keyspace, copy: KeyspaceImport) -> list[tuple[EtcdKeyValue, int, bool]]:
         """Return the version, the ordinal and the kind of each event that is not stored yet."""

@@ -45,3 +45,10 @@ def test_revision_rises_despite_a_wrong_clock(clock_error_ms: int) -> None:
     saved = first_revision(info_at(5), CREATED_MS, CREATED_MS + 400 * DAY_MS)
     restored = first_revision(info_at(saved), CREATED_MS, CREATED_MS + 60_000 + clock_error_ms)
     assert saved + 1_000_000 < restored < 10**14
+
+
+@pytest.mark.parametrize("behind_ms", [DAY_MS, 50 * 365 * DAY_MS])
+def test_second_restore_of_a_backup_on_a_slow_clock_skips_the_revisions_of_the_first(behind_ms: int) -> None:
+    info = info_at(10**13, promoted_revision=10**13)
+    first, second = (first_revision(info, CREATED_MS, CREATED_MS - behind_ms + ms) for ms in (0, 60_000))
+    assert second >= first + 60_000 * REVISIONS_PER_MS_MAX

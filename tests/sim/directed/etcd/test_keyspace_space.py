@@ -12,6 +12,7 @@ import pytest
 from kvapi.v1 import etcd_pb2 as pb
 from kvclient import AsyncClient
 from kvclient.errors import NoSpace
+from kvcommon.keyspaces import REQUEST_SIZE_BYTES_CEILING
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.etcd.caller import (
     ALL,
@@ -231,3 +232,36 @@ async def test_native_write_needs_room_for_its_copy_in_the_history(
         await kv.put(PREFIX + b"k", bytes(400_000), consistency=consistency)
     await asyncio.sleep(3)
     await kv.put("outside", bytes(400_000), consistency=consistency)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("disk_mib", "is_copied"), [(48, False), (78, False), (22, True), (48, True), (96, True)]
+)
+@on_simulated_cluster(nodes=1)
+async def test_largest_writes_are_refused_unless_their_flush_fits(
+    cluster: SimulatedCluster, kv: AsyncClient, disk_mib: int, is_copied: bool
+) -> None:
+    """The history copies the new and the old value, and the entry is larger than a WAL segment."""
+    cluster.nodes["n1"].limit_disk(disk_mib * MIB)
+    await asyncio.sleep(1)
+    etcd = Caller(cluster)
+    ceiling = {"request_size_bytes_max": REQUEST_SIZE_BYTES_CEILING}
+    await etcd.change(create={"following": is_copied, "request_limits": ceiling})
+    if is_copied:
+        await etcd.change(copy={"revision": 1})
+    value = b"v" * (REQUEST_SIZE_BYTES_CEILING - 100)
+    for _ in range(4):
+        revision = keyspace_on(cluster).info.revision + 1
+        event = {"kv": {"key": b"k", "value": value, "mod_revision": revision}}
+        with suppress(EtcdError):
+            await (
+                etcd.change(copy={"events": [event], "revision": revision})
+                if is_copied
+                else etcd.put(b"k", value)
+            )
+        await asyncio.sleep(4)
+        assert not cluster.node("n1").storage.space.has_flush_failed
+    assert disk_mib < 96 or keyspace_on(cluster).info.revision > 2
+    await etcd.change(drop={})
+    await kv.put("again", VALUE)

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from kvnode import limits
 from kvnode.errors import KeyspaceError
 from tests.support.keyspaces import ALL, KeyspaceMachine
 
@@ -76,3 +77,15 @@ def test_copy_that_would_leave_a_gap_changes_nothing(m: KeyspaceMachine, copy: d
 def test_initial_copy_must_come_first(copy: dict[str, Any]) -> None:
     with pytest.raises(KeyspaceError, match="initial copy"):
         KeyspaceMachine(following=True).change(copy=copy)
+
+
+def test_small_events_that_replace_too_much_are_refused_together_but_not_alone(
+    m: KeyspaceMachine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "ENTRY_WORK_MAX", 100)
+    for revision, key in ((11, b"a"), (12, b"b")):
+        m.change(copy={"events": [put(key, revision, value=bytes(50_000))], "revision": revision})
+    with pytest.raises(KeyspaceError, match="too much work"):
+        m.change(copy={"events": [put(b"a", 13), put(b"b", 14)], "revision": 14})
+    assert not m.keyspace.change(13, 0)
+    m.change(copy={"events": [put(b"a", 13)], "revision": 13})

@@ -12,9 +12,11 @@ from kvapi.v1 import etcd_pb2
 from kvnode import limits
 from kvnode.codec import protobuf
 from kvnode.codec.messages import EtcdTxnRequest
-from kvnode.errors import KeyspaceError
+from kvnode.errors import KeyspaceError, OutcomeUnknown
+from kvnode.shard.client_sessions import TxnResult
 from kvnode.shard.keyspace.view import SLICE_COST
-from tests.support.keyspaces import ALL, KeyspaceMachine, delete_op, put_op, range_op, response_of
+from tests.support.keyspaces import ALL, NAME, KeyspaceMachine, delete_op, put_op, range_op, response_of
+from tests.support.state_machine import NOW, Command, RequestId
 
 State = dict[bytes, bytes]
 
@@ -227,3 +229,20 @@ def test_decoder_limits_the_nesting_of_transactions() -> None:
     innermost.success.add().request_txn.SetInParent()
     with pytest.raises(DecodeError, match="nested"):
         EtcdTxnRequest.decode(txn.SerializeToString())
+
+
+def test_response_that_is_too_large_to_keep_evicts_no_other_result(monkeypatch: pytest.MonkeyPatch) -> None:
+    """All writes that one node receives share a session, and the others may still need their results."""
+    monkeypatch.setattr(limits, "CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX", 2_000)
+    m = KeyspaceMachine()
+
+    def attempt(sequence: int) -> object:
+        put = {"key": b"k", "value": bytes(3_000), "prev_kv": True}
+        request = RequestId(session=b"node", sequence=sequence, started=NOW)
+        return m.do(Command(keyspace={"keyspace": NAME, "put": put}), request=request)
+
+    first = attempt(1)
+    assert isinstance(attempt(2), TxnResult)
+    assert attempt(1) == first
+    assert isinstance(attempt(2), OutcomeUnknown)
+    assert m.revision == 3
