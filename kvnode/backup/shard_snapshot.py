@@ -239,4 +239,6 @@ def _saved_info(keyspace: Keyspace) -> KeyspaceInfo:
         created=info.created,
         revision=info.revision + (keyspace.deletion is not None and info.state == ACTIVE),
         compacted=info.compacted,
+        request_limits=info.request_limits,
+        promoted_revision=info.promoted_revision,
     )

@@ -31,6 +31,7 @@ from kvnode.shard.client_sessions import TxnResult
 from kvnode.shard.keyspace import commands, deletion
 from kvnode.shard.keyspace.evaluate import Evaluation
 from kvnode.shard.keyspace.history import ACTIVE, FOLLOWING, Keyspace
+from kvnode.shard.keyspace.request_limits import check_limits
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import RowSet
 from kvnode.shard.row_spans import rows_of_keys
@@ -299,6 +300,8 @@ class ReadKeys(KeyspaceRead):
     def serve(self, replica: Replica) -> None:
         """Pin the current revision, and read the first slice."""
         keyspace = keyspace_of(replica, self.request)
+        if self.request.txn is not None:
+            check_limits(self.request, keyspace.request_limits)
         if deletion.conflicts_with(keyspace, self.request):  # The planner lets a serializable read pass.
             self.wait_for_writer(WaitForWriter(replica, keyspace.prefix, 0))
             return

@@ -19,6 +19,7 @@ from kvnode.runtime.lifecycle import TICKS_PER_SECOND, Subsystem
 from kvnode.runtime.prefetch import Prefetch, Prefetcher
 from kvnode.runtime.space import Space
 from kvnode.shard.budget import delete_space
+from kvnode.shard.keyspace.change_index import limit_memory
 from kvnode.shard.keyspace.deletion import verify_next_step
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_spans import rows_of_step
@@ -72,6 +73,7 @@ class ShardGc(Subsystem):
         driver = self._driver
         space = self._space
         self._ticks += 1
+        self._trim_indexes()
         is_due = self._ticks % TICKS_PER_SECOND == 0 or space.wants_gc
         count_max = space.rows_per_shard_max(limits.GC_TOMBSTONES_MAX)
         for shard, replica in driver.replicas.items():
@@ -136,6 +138,15 @@ class ShardGc(Subsystem):
                 if self._space.needs_gc_for(machine.tombstones * delete_space(next_key, True)):
                     return True
         return False
+
+    def _trim_indexes(self) -> None:
+        """Limit the memory of the keyspaces' indexes, on followers too."""
+        indexes = []
+        for replica in self._driver.replicas.values():
+            for keyspace in replica.machine.keyspaces.by_name.values():
+                keyspace.index.discard_before(keyspace.info.compacted)
+                indexes.append(keyspace.index)
+        limit_memory(indexes)
 
     def _collect_history(self, replica: Replica, count_max: int, is_due: bool) -> None:
         """Collect once a second, and on every tick for as long as something is left."""

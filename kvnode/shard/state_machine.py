@@ -72,6 +72,7 @@ from kvnode.shard.budget import (
 )
 from kvnode.shard.client_sessions import (
     LOST,
+    RESULT_OVERHEAD_BYTES,
     ClientSessions,
     CompareFailure,
     Result,
@@ -543,6 +544,7 @@ class StateMachine:
         return result
 
     def _record(self, index: Index, request: RequestId, result: Result) -> None:
+        result = _storable(result)
         if isinstance(result, TxnResult) and len(result.response) > SMALL_RESPONSE_SIZE_BYTES:
             if not self.space.take(len(result.response)):
                 result = LOST
@@ -768,7 +770,8 @@ class StateMachine:
         keyspace.finish_deletion(index)
         self.expiry.maybe_forget(deletion.lease)
         if request is not None:  # The response has had its space since the first entry.
-            self._remember(index, request, TxnResult(final_response(deletion, keyspace.info.revision)))
+            response = final_response(deletion, keyspace.info.revision)
+            self._remember(index, request, _storable(TxnResult(response)))
         self.transactions.unlock_keyspace(keyspace.prefix)
         self._apply_blocked(index, now, Locks((keyspace.prefix,)))
 
@@ -1086,6 +1089,13 @@ class StateMachine:
             self.recent_eventual.append((origin, sequence, index, key))
             if len(self.recent_eventual) > limits.SEQUENCED_WRITES_PER_SHARD_MAX:
                 self.recent_eventual.popleft()
+
+
+def _storable(result: Result) -> Result:
+    size_bytes_max = limits.CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX - RESULT_OVERHEAD_BYTES
+    if isinstance(result, TxnResult) and len(result.response) > size_bytes_max:
+        return LOST  # It would evict itself and all other results of its session.
+    return result
 
 
 def _evaluate(prepared: Prepared, reads: ReadSet) -> Vote:

@@ -32,7 +32,7 @@ from kvnode.shard.budget import SMALL_RESPONSE_SIZE_BYTES, Budget, SpaceAllowanc
 from kvnode.shard.evaluate import Write, check_lease_keys, written_keys
 from kvnode.shard.expiry import REVOKED, Expiry
 from kvnode.shard.keyspace.evaluate import Evaluation
-from kvnode.shard.keyspace.history import ACTIVE, DROPPING, FOLLOWING, Keyspace, Keyspaces
+from kvnode.shard.keyspace.history import ACTIVE, DROPPING, FOLLOWING, Keyspace, Keyspaces, revision_bound
 from kvnode.shard.keyspace.leases import find_lease, lease_name, leases_of, suspend_lease, usable_lease
 from kvnode.shard.keyspace.requests import NO_END, Footprint, bounds_of, operations_of
 from kvnode.shard.keyspace.view import Item, live
@@ -133,6 +133,9 @@ class KeyspaceEntry:
         response = KeyspaceResponse(done=EtcdHeaderResponse(header=header))
         if request.create is not None:
             keyspace = self._create(request.keyspace, request.create)
+        elif request.set_limits is not None:
+            keyspace = machine.keyspaces.get(request.keyspace, 0)
+            keyspace.set_limits(request.set_limits)
         elif request.retain is not None or request.drop is not None or request.announce is not None:
             keyspace = machine.keyspaces.get(request.keyspace, 0)
             self._configure(keyspace, request)
@@ -162,10 +165,10 @@ class KeyspaceEntry:
         evaluation = Evaluation(machine, machine.expiry, keyspace, request, True)
         for _ in evaluation.run():
             pass
-        if evaluation.size_bytes > limits.KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX:
+        if evaluation.size_bytes > keyspace.write_response_size_bytes_max:
             raise KeyspaceError(
                 f"the response would have {evaluation.size_bytes} bytes, but a request that writes may "
-                f"return only {limits.KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX}; nothing was written. Read the "
+                f"return only {keyspace.write_response_size_bytes_max}; nothing was written. Read the "
                 "keys in a separate request, or leave out prev_kv",
                 kind="too_much_work",
             )
@@ -184,6 +187,12 @@ class KeyspaceEntry:
         """Begin the deletion of the deferred ranges. The request's other writes then join its revision."""
         ranges = evaluation.deferred
         size_bytes = evaluation.size_bytes
+        if size_bytes > limits.KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX:  # A session could not store it.
+            raise KeyspaceError(
+                f"a response of {size_bytes} bytes is too large to keep during a large delete; nothing was "
+                "written. Delete the range in a separate request",
+                kind="too_much_work",
+            )
         if size_bytes > SMALL_RESPONSE_SIZE_BYTES and not self._machine.space.take(size_bytes):
             raise KeyspaceError(
                 f"the store is too full to keep a response of {size_bytes} bytes during a large delete; "
@@ -256,6 +265,7 @@ class KeyspaceEntry:
                 raise Overloaded(f"the deleted keys of an earlier keyspace {name} still exist; try again")
         keyspace = machine.keyspaces.create(name, self._now, FOLLOWING if create.following else ACTIVE)
         keyspace.retain(create.retention or KeyspaceRetention())
+        keyspace.set_limits(create.request_limits)
         return keyspace
 
     def _configure(self, keyspace: Keyspace, request: KeyspaceRequest) -> None:
@@ -331,6 +341,7 @@ class KeyspaceEntry:
             )
         if copy.promote and (last > whole or keyspace.change(whole + 1, 0) is not None):
             raise _diverged(keyspace, f"revision {whole + 1} is incomplete, so etcd is still changing")
+        self._check_work(keyspace, [kv for kv, _, _ in changes])
         written = copy.keys + [kv for kv, _, is_delete in changes if not is_delete]
         leases = {kv.lease: self._copied_lease(keyspace, kv.lease) for kv in written}
         for kv in copy.keys:
@@ -347,9 +358,24 @@ class KeyspaceEntry:
             expiry = self._machine.expiry
             for lease in leases_of(expiry, keyspace):
                 expiry.leases.grant(lease, expiry.leases.active[lease].ttl_ms, expiry.lease_time_ms)
+            info.promoted_revision = info.revision
             if info.skips_at_promotion:
-                # After a restore or a recovery, the log index is above that event's time in microseconds.
-                keyspace.begin_generation(info.revision + self._index)
+                keyspace.begin_generation(revision_bound(info, self._now >> 16) + 1)
+
+    def _check_work(self, keyspace: Keyspace, changed: list[EtcdKeyValue]) -> None:
+        """Refuse events that exceed the work budget. A small event may copy a large old value."""
+        if len(changed) < 2:  # A single event cannot be split, so it must always pass.
+            return
+        budget = Budget(self._machine.meter, limits.ENTRY_WORK_MAX)
+        for kv in changed:
+            key = keyspace.prefix + kv.key
+            budget.reserve(write_cost(key, len(kv.value), self._machine.version(key)))
+            if budget.left < 0:
+                raise KeyspaceError(
+                    f"the {len(changed)} events are too much work for one step, with the values that they "
+                    "replace; nothing was written. Send them one by one",
+                    kind="too_much_work",
+                )
 
     def _new_changes(self, keyspace: Keyspace, copy: KeyspaceImport) -> list[tuple[EtcdKeyValue, int, bool]]:
         """Return the version, the ordinal and the kind of each event that is not stored yet."""

@@ -15,6 +15,7 @@ from kvnode.etcd.encoding import SlicedEncoder
 from kvnode.shard.apply_result import Unfinished
 from kvnode.shard.budget import DELETES_WITHOUT_SPACE
 from kvnode.shard.client_sessions import TxnResult
+from kvnode.shard.keyspace import change_index
 from kvnode.shard.keyspace.requests import KeyRanges
 from kvnode.shard.row_layout import Position
 from kvnode.shard.row_validation import SnapshotValidator
@@ -274,3 +275,39 @@ def test_delete_is_refused_if_the_history_has_no_room_for_its_first_deleted_keys
     refusal = send(m, 50_000, txn={"success": deletes})
     assert isinstance(refusal, KeyspaceError)
     assert ("prev_kv" in refusal.message, m.keyspace.deletion, m.keys) == (True, None, len(KEYS))
+
+
+def test_delete_is_refused_if_no_session_could_store_the_other_results(
+    m: KeyspaceMachine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    m.change(set_limits={"request_size_bytes_max": 2 << 20})
+    monkeypatch.setattr(limits, "KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX", 100)
+    with pytest.raises(KeyspaceError, match="too large to keep"):
+        m.change(txn={"success": [range_op(**ALL), delete_op(**ALL)]})
+    assert (m.keyspace.deletion, m.keys) == (None, len(KEYS))
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_index_of_the_history_has_a_revision_that_was_partial(
+    m: KeyspaceMachine, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The index is lost, backfilled and evicted between the steps."""
+    rng = random.Random(seed)
+    monkeypatch.setattr(change_index, "SEGMENT_CHANGES_MAX", rng.choice((1, 7, 4_096)))
+    m.set(KEYS[-1], b"changed")
+    past = {revision: list(m.read(**ALL, revision=revision).kvs) for revision in (REVISION, REVISION + 1)}
+    puts = {"request_txn": {"success": [put_op(KEYS[20]), put_op(b"k20+")]}}
+    delete = {"request_txn": {"success": [delete_op(key=KEYS[1], range_end=KEYS[-1])]}}
+    m.change(txn={"success": [puts, delete]})
+    while m.keyspace.deletion is not None:
+        fault = rng.randrange(5)
+        if fault == 0:
+            m.restart()
+        elif fault == 1 and m.keyspace.index.size_bytes:
+            m.keyspace.index.evict_oldest()
+        elif fault == 2:
+            assert list(m.read(key=KEYS[-1], range_end=b"l", revision=REVISION).kvs) == past[REVISION][-1:]
+        m.step()
+    for revision, kvs in past.items():
+        assert list(m.read(**ALL, revision=revision).kvs) == kvs
+        assert m.read(**ALL, revision=revision, count_only=True).count == len(KEYS)
