@@ -6,8 +6,10 @@ import asyncio
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
+from typing import Final
 
 from kvapi.v1 import kv_pb2
+from kvcommon.keyspaces import prefix_of
 from kvnode import limits
 from kvnode.api.lease_handlers import LeaseHandlers
 from kvnode.codec.messages import (
@@ -25,6 +27,7 @@ from kvnode.errors import KeyspaceError
 from kvnode.etcd.calls import embed
 from kvnode.etcd.operations import header_of, keyspace_of
 from kvnode.etcd.watcher import KeyspaceWatcher, filter_of
+from kvnode.protocol.two_phase_commit.locks import deletion_of
 from kvnode.routing.router import Router
 from kvnode.runtime.request_context import LongWait, RequestContext
 from kvnode.runtime.response_memory import no_room
@@ -44,6 +47,12 @@ CHANGES_WAIT: Seconds = 1.0
 """The longest time that a request for changes waits or searches before it reports how far it has come."""
 CHANGES_WAIT_MIN: Seconds = 0.05
 """A request waits for half of the time until its deadline. Without a minimum, a lock's waiter would spin."""
+LARGE_REVISION_SHARE: Final = 0.75
+"""The share of its time for which a request reads a large revision. The response must not be too late."""
+CHANGES_READ_AGAIN_MAX = 20_000
+"""A revision with more changes is reported as compacted if one request cannot read it."""
+ENVELOPE_SIZE_BYTES = 1024
+"""The most that a response adds to its events."""
 LISTED_PER_TURN = 2_000
 """The leases, or the keys of a lease, that a request lists before other work gets a turn."""
 SMALL_READ_WORK = 100
@@ -90,6 +99,8 @@ class Handlers:
         asked = request.lease_time_to_live
         assert asked is not None
         await self._catch_up(replica, context)
+        if asked.keys:
+            await self._until_deleted(replica, prefix_of(request.keyspace), context)
         keyspace = keyspace_of(replica, request)
         expiry = replica.machine.expiry
         header = header_of(replica, keyspace, request.member)
@@ -106,6 +117,12 @@ class Handlers:
                 )
         return KeyspaceResponse(lease_time_to_live=response).encode()
 
+    async def _until_deleted(self, replica: Replica, prefix: bytes, context: RequestContext) -> None:
+        """Wait while the keyspace has an unfinished deletion (invariant 36)."""
+        if deletion_of(prefix) in replica.machine.transactions.locks:
+            await self.router.local.locks.until_readable(replica, prefix, 0, context)
+        self.router.local.check_hosted(replica)
+
     async def _keys_of(
         self, replica: Replica, keyspace: Keyspace, lease: int, prefixes: list[bytes], context: RequestContext
     ) -> list[bytes]:
@@ -113,7 +130,7 @@ class Handlers:
         start: bytes | None = keyspace.prefix
         while start is not None:
             await self.work_queue.reserve(context.user, "leases", LISTED_PER_TURN)
-            self.router.local.check_hosted(replica)
+            await self._until_deleted(replica, keyspace.prefix, context)
             check_lease_keys(replica.machine.expiry, lease, prefixes)
             start = _add_keys(keys, replica.machine.expiry.keys_of(lease, start), keyspace)
             if len(keys) > limits.KEYSPACE_LEASE_KEYS_LISTED_MAX:
@@ -202,7 +219,10 @@ class Handlers:
         """Return the serialized events, and set the revision up to which they are complete."""
         assert response.header is not None
         loop = self.watches.loop
-        until = loop.time() + min(CHANGES_WAIT, max(CHANGES_WAIT_MIN, (context.deadline - loop.time()) / 2))
+        left = context.deadline - loop.time()
+        waits_until = loop.time() + min(CHANGES_WAIT, max(CHANGES_WAIT_MIN, left / 2))
+        reads_until = max(waits_until, loop.time() + left * LARGE_REVISION_SHARE)
+        size_max = limits.forwarded_response_size_bytes_max() - ENVELOPE_SIZE_BYTES
         while True:
             is_woken.clear()
             events = b""
@@ -212,7 +232,15 @@ class Handlers:
                     context.user, "changes", partial(self._read, watcher, context.long_wait)
                 )
             response.header.revision = revision
-            if events or loop.time() >= until or not (waits or watcher.has_backlog):
+            if context.hops and max(len(events), watcher.held_bytes) > size_max:
+                raise watcher.give_up(revision if events else revision + 1)
+            # The next request would begin a large revision again, and perhaps never finish it either.
+            until = reads_until if watcher.is_within_revision else waits_until
+            is_late = loop.time() >= until
+            if is_late and watcher.is_within_revision:
+                if watcher.is_before_large_revision(CHANGES_READ_AGAIN_MAX):
+                    raise watcher.give_up(revision + 1)
+            if events or is_late or not (waits or watcher.has_backlog):
                 return events
             if watcher.is_readable:
                 await asyncio.sleep(0)

@@ -24,7 +24,7 @@ from kvnode.shard.growth import adds_data
 from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
 from kvnode.shard.space_budget import Growth
-from kvnode.storage.capacity import capacity_of
+from kvnode.storage.capacity import LOG_SEGMENTS_MIN, capacity_of
 from kvnode.storage.disk import BALLAST_NAME, Disk, OutOfSpace
 from kvnode.storage.long_keys import LONG_KEY_FACTOR
 from kvnode.storage.memtable import Table
@@ -692,6 +692,13 @@ class Space:
         if self._burst_room_bytes < 0:
             self.is_restricted = True
 
+    def log_excess_bytes(self, entry_size_bytes: int) -> int:
+        """Return the store's space that the WAL may take for an entry that is larger than a segment.
+
+        Such an entry enlarges its segment, which stays until the segment of the next one has been written.
+        """
+        return LOG_SEGMENTS_MIN * max(0, entry_size_bytes - self.storage.segment_size_bytes)
+
     def admit_long_keys(self, size_bytes: int) -> None:
         """Raise `Overloaded` if a write of `size_bytes` with long keys may find no room in the WAL.
 
@@ -715,12 +722,18 @@ class Space:
         """
         keys_bytes = (replica.machine.tombstones + replica.pending_writes.size) * key_size_bytes
         size_bytes = LONG_KEY_FACTOR * (keys_bytes + replica.proposals.size_bytes)
-        if size_bytes * len(self._tables) > max(0, self.headroom_bytes) + self.capacity.reserve_bytes // 4:
-            self._wants_gc_until = self._driver.time() + SETTLE_TIME
+        if self.needs_gc_for(size_bytes):
             raise Overloaded(
                 f"{self._me} is short of space, and must collect the tombstones of shard {replica.shard} "
                 "before it deletes more long keys; try again"
             )
+
+    def needs_gc_for(self, size_bytes: int) -> bool:
+        """Return True, and hasten garbage collection, if a shard's tombstones take too much space."""
+        if size_bytes * len(self._tables) <= max(0, self.headroom_bytes) + self.capacity.reserve_bytes // 4:
+            return False
+        self._wants_gc_until = self._driver.time() + SETTLE_TIME
+        return True
 
     @property
     def wants_gc(self) -> bool:

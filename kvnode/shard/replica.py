@@ -17,6 +17,8 @@ from kvnode.codec.messages import (
     CollectCommand,
     Command,
     KeyspaceCollectCommand,
+    KeyspaceDeletion,
+    KeyspaceStepCommand,
     SequenceCommand,
     ShardAppend,
     ShardAppendResult,
@@ -149,6 +151,7 @@ class Replica:
         self.lease_clock = LeaseClock()
         self._led_term: Term = 0
         self._history_collected_at: Index = 0
+        self._deletions_continued_at: Index = 0
         self._all_applied: tuple[Term, Seconds] = (0, 0.0)
         """The term and time at which this replica, as leader, had last applied every committed entry."""
         self._pending_rows = PendingWriteRows()
@@ -550,6 +553,23 @@ class Replica:
             self._history_collected_at = leader.propose(self.raft, commands) + len(commands) - 1
         return bool(commands)
 
+    def deletions_due(self) -> dict[str, KeyspaceDeletion]:
+        """On the leader, return the unfinished deletions by keyspace, unless steps are in flight."""
+        due: dict[str, KeyspaceDeletion] = {}
+        if self.takes_proposals and self.applied >= self._deletions_continued_at:
+            for name, keyspace in self.machine.keyspaces.by_name.items():
+                if keyspace.deletion is not None:
+                    due[name] = keyspace.deletion
+        return due
+
+    def propose_step(self, keyspace: str, waiter: object) -> None:
+        """Propose the next step of one of `deletions_due`. `waiter` receives the result."""
+        step = KeyspaceStepCommand(keyspace=keyspace)
+        command = Command(hlc=self.clock(), keyspace_step=step, age_ms=self.lease_time_ms())
+        command.space_allowance = self.space_allowance
+        self.propose([(waiter, command.encode())])
+        self._deletions_continued_at = self.raft.log.last_index
+
     def ready(self, now: Seconds) -> Ready:
         """Apply committed entries, and return all work that has become due since the last call."""
         raft = self.raft
@@ -645,6 +665,7 @@ class Replica:
         if led_term != self._led_term:
             self._led_term = led_term
             self._history_collected_at = 0
+            self._deletions_continued_at = 0
             self._sequencer.stop()
             if led_term:
                 self._fail_proposals(lambda index, proposal: self.raft.log.term(index) != proposal.term)

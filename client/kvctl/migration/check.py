@@ -19,7 +19,7 @@ from kvapi.v1.keyspaces_pb2 import KEYSPACE_STATE_FOLLOWING
 from kvclient._requests import KEY_SIZE_BYTES_MAX
 from kvcommon.hashing import shard_of
 from kvcommon.key_text import quote_key
-from kvcommon.keyspaces import prefix_of
+from kvcommon.keyspaces import REQUEST_SIZE_BYTES_CEILING, TXN_OPERATIONS_CEILING, prefix_of
 from kvctl.cli.errors import CliError, ExitCode, successes
 from kvctl.cli.format import count_text, size_text
 from kvctl.migration.etcd_cluster import EtcdCluster
@@ -34,9 +34,6 @@ RULES_SIZE_BYTES_MAX = 256 * 1024
 KEY_OVERHEAD_BYTES = 100
 """The approximate space that a node needs for a key in addition to its name and value."""
 LISTED_KEYS_MAX = 100
-TXN_OPERATIONS_CEILING = 10_000
-REQUEST_SIZE_BYTES_CEILING = 10 << 20
-"""A migrated keyspace has the highest possible limits on requests."""
 GRPC_OVERHEAD_BYTES = 512 * 1024
 """etcd accepts gRPC messages that exceed its --max-request-bytes by this much."""
 HANDSHAKE_TIMEOUT_S = 3.0
@@ -269,7 +266,8 @@ class Check:
             yield "the port does not know the CA of etcd's clients", f"set etcd.client_ca_file.{name}"
         if port.requires_certificate and not etcd.requires_certificate:
             yield "the port requires client certificates, but etcd does not", "give the clients certificates"
-        has_users = any(user.name.startswith(f"{name}/") for user in self._current_rules.users)
+        rules = self._current_rules
+        has_users = name in rules.closed_keyspaces or any(u.name.startswith(f"{name}/") for u in rules.users)
         admits_users = port.access == "users" if port.access else has_users or not node.accepts_anonymous
         if admits_users and not etcd.has_users:
             yield "the port admits only users, but etcd has none", f"create users, or set etcd.access.{name}"

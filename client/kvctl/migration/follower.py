@@ -194,7 +194,7 @@ class Follower:
         while True:
             self._grant(self._source.granted_ttls_s([each for each in leases if each not in self._granted]))
             try:
-                return self._keyspace.change(copy=request).done.header.revision
+                return self._keyspace.copy(request)
             except CliError as error:
                 if kind_of(error) != "lease_not_found":
                     raise

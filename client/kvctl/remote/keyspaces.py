@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import pairwise
 from typing import Any, TypeVar
 
 from kvapi.v1 import keyspaces_pb2 as pb
@@ -82,6 +83,18 @@ class KeyspaceClient:
             part = operations[first : first + IN_FLIGHT_MAX]
             responses += self._retrier.call(partial(_at_any_node, self.admin, method, partial(send, part)))
         return responses
+
+    def copy(self, request: pb.KeyspaceImport) -> int:
+        """Send keys or events to a following keyspace, and return its revision.
+
+        Only the keyspace knows the sizes of the values that events replace, so it may ask for single events.
+        """
+        try:
+            return self.change(copy=request).done.header.revision
+        except CliError as error:
+            if kind_of(error) != "too_much_work" or len(request.events) < 2:
+                raise
+        return max(self.copy(single) for single in _single_events(request))
 
     def status(self) -> pb.KeyspaceStatus:
         """Return the keyspace's current state. Raise `CliError` if it does not exist."""
@@ -183,6 +196,15 @@ def kind_of(error: CliError) -> str:
     If an earlier attempt of a change may have taken effect, this is the refusal of the last attempt.
     """
     return error.metadata.get("kind", "") if error.reason in ("KEYSPACE_ERROR", "OUTCOME_UNKNOWN") else ""
+
+
+def _single_events(request: pb.KeyspaceImport) -> Iterator[pb.KeyspaceImport]:
+    ordinal = request.first_ordinal
+    for event, following in pairwise(request.events):
+        # The copy is complete up to the revision before that of the following event.
+        yield pb.KeyspaceImport(events=[event], first_ordinal=ordinal, revision=following.kv.mod_revision - 1)
+        ordinal = ordinal + 1 if following.kv.mod_revision == event.kv.mod_revision else 0
+    yield pb.KeyspaceImport(events=request.events[-1:], first_ordinal=ordinal, revision=request.revision)
 
 
 def _call(admin: Admin, method: str, request: pb.KeyspaceRequest) -> pb.KeyspaceResponse:
