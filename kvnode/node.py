@@ -15,12 +15,12 @@ from functools import cache
 
 import structlog
 
-from kvapi.v1.message_pb2 import NodeState
+from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NodeState
 from kvnode import wiring
 from kvnode.api.kv_service import KvService
 from kvnode.config.settings import Config
 from kvnode.environment import Environment
-from kvnode.protocol.placement.cluster_map import ClusterMap, member_with
+from kvnode.protocol.placement.cluster_map import ClusterMap, member_with, peers_in
 from kvnode.runtime.disk_stall import DiskStallCheck
 from kvnode.runtime.lifecycle import Lifecycle, OnClusterMap, OnTick, Subsystem
 from kvnode.runtime.shutdown import Shutdown
@@ -158,6 +158,12 @@ class Node:
     def state(self) -> NodeState:
         """The state that the node reports about itself."""
         return self.storage.status.state()
+
+    @property
+    def is_out_of_space_everywhere(self) -> bool:
+        """True if this node lacks only disk space to be ACTIVE, and knows no peer that is ACTIVE."""
+        states = map(self.core.detector.state, peers_in(self.map, self.me.node))
+        return self.storage.status.lacks_only_space() and NODE_STATE_ACTIVE not in states
 
     @property
     def kv(self) -> KvService:

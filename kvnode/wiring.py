@@ -13,6 +13,7 @@ from functools import partial
 
 from kvapi.v1 import gossip_pb2, members_pb2, message_pb2, replication_pb2
 from kvnode.api.admission import AdmissionController
+from kvnode.api.auth.passwords import PasswordHasher
 from kvnode.api.kv_service import KvService
 from kvnode.api.lease_handlers import LeaseHandlers
 from kvnode.api.relayed import RelayedMethods
@@ -230,6 +231,9 @@ def build_storage(
     )
     pacer = _pacer(core, COMPACTION_SHARE)
     work_queue = WorkQueue(driver.loop, replica_set.meter, driver.fatal)
+    prefetcher = Prefetcher(
+        driver, env.store, replica_set.tables, replica_set.meter, work_queue, env.load_pages
+    )
     sweeper = Sweeper(
         driver, env.disk, env.store, env.store_worker, space, flusher, _pacer(core, SNAPSHOT_SHARE)
     )
@@ -248,12 +252,10 @@ def build_storage(
             read_worker=env.catch_up_worker,
         ),
         work_queue=work_queue,
-        prefetcher=Prefetcher(
-            driver, env.store, replica_set.tables, replica_set.meter, work_queue, env.load_pages
-        ),
+        prefetcher=prefetcher,
         sweeper=sweeper,
         compaction=Compaction(driver, env.disk, env.store, env.store_worker, space, flusher, sweeper, pacer),
-        shard_gc=ShardGc(driver, core.detector, space),
+        shard_gc=ShardGc(driver, core.detector, space, prefetcher, env.store.corrupt_shards),
         clock_bound=ClockBoundWriter(core.clock, driver, event_log),
         status=NodeStatus(replica_set.serving, env.store, driver, space, ticks, core.detector.degradation),
     )
@@ -452,6 +454,7 @@ class Serving:
     lessor: Lessor
     backup_participant: BackupParticipant
     backups: BackupCoordinator
+    passwords: PasswordHasher
     instrumentation: RpcInstrumentation
     kv: KvService
 
@@ -590,6 +593,7 @@ def build_serving(
             wall_ms=env.wall_ms,
             secrets=env.secrets,
         ),
+        passwords=PasswordHasher(env.loop, env.password_worker, env.secrets),
         instrumentation=instrumentation,
         kv=KvService(
             services,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from kvapi.v1 import cluster_pb2
@@ -49,6 +49,7 @@ class StatusHandlers:
     snapshot_progress: SnapshotProgress
     split_restore: SplitRestoreDetector
     authenticator: Authenticator
+    etcd_ports: Mapping[str, cluster_pb2.EtcdPortStatus]
 
     async def compact(self, request: cluster_pb2.CompactRequest) -> cluster_pb2.CompactResponse:
         """Start a compaction of the store, unless one is running."""
@@ -67,11 +68,13 @@ class StatusHandlers:
         """Return the status of this node."""
         tls = self.authenticator.tls
         now = time.time()
-        urgency, warning = tls.expiry_warning(now) if tls else (Urgency.OK, None)
+        urgency, warning = max(self.authenticator.expiry_warnings(now).values(), default=(Urgency.OK, None))
         return cluster_pb2.StatusResponse(
             node=self.own_member(),
             unreachable_peers=self._unreachable_peers(),
             broken_links=self.detector.reachability.broken_peers(self.loop.time()),
+            etcd_ports=self.etcd_ports,
+            accepts_anonymous=tls is None or self.authenticator.settings.tls_mode != "require",
             version=__version__,
             compiled=is_compiled(),
             uptime_ms=int((self.loop.time() - self.started_at) * 1000),

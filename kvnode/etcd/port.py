@@ -35,7 +35,7 @@ ANNOUNCE_INTERVAL: Seconds = 1.0
 """The interval at which a node checks that the keyspace knows its URL."""
 
 SERVER_OPTIONS: Final[Sequence[tuple[str, Any]]] = (
-    ("grpc.max_receive_message_length", limits.REQUEST_SIZE_BYTES_MAX),
+    ("grpc.max_receive_message_length", limits.KEYSPACE_REQUEST_SIZE_BYTES_MAX),
     ("grpc.max_send_message_length", -1),  # A range is never cut short, and `LargeReads` bounds its size.
     ("grpc.so_reuseport", 0),
     # Kubernetes has one watch stream for each watch that bypasses its cache.
@@ -102,7 +102,13 @@ async def announce(backend: Backend) -> None:
     This runs until it is cancelled, because the keyspace may be created, dropped or restored at any time.
     """
     while True:
-        own = KeyspaceEndpoint(node=backend.me, url=backend.url())
+        port = backend.authenticator.ports.get(backend.keyspace)
+        own = KeyspaceEndpoint(
+            node=backend.me,
+            url=backend.url(),
+            access=backend.authenticator.access_to(backend.keyspace),
+            requires_certificate=port is not None and port.requires_certificate,
+        )
         with suppress(KvnodeError):
             status = (await backend.call_as_node(KeyspaceRequest(describe=KeyspaceDescribe()))).status
             if status is not None and status.info is not None and own not in status.info.endpoints:
@@ -119,29 +125,38 @@ class Port:
         self.server = kvwire.server(options=SERVER_OPTIONS)
         self._http = HttpServer(backend.loop, Gateway(backend).serve)
         self.server.fallback = self._http.connect
-        self._tls = backend.authenticator.tls
+        self._tls = backend.authenticator.tls_of(backend.keyspace)
         self._credentials = kvwire.ServerCredentials(None, allow_plaintext=True)
         add_methods(self.server, backend)
 
-    async def start(self) -> None:
-        """Start listening. Raise `OSError` if the address cannot be bound."""
+    def bind(self) -> None:
+        """Start listening, so that connections wait for `start`. Raise `OSError` if that fails."""
         self.reload_tls()
         try:
             self.server.add_secure_port(as_target(self._listen), self._credentials)
         except RuntimeError as error:
             raise cannot_listen(self._listen, f"etcd.listen.{self._backend.keyspace}", error) from error
+        self.server.queue_connections()
+
+    async def start(self) -> None:
+        """Start serving."""
         await self.server.start()
         self._backend.tasks.start(announce(self._backend), "announce a keyspace's port")
 
     def reload_tls(self) -> None:
         """Use the authenticator's current TLS settings for new connections."""
         before = self._tls
-        tls = self._tls = self._backend.authenticator.tls
+        tls = self._tls = self._backend.authenticator.tls_of(self._backend.keyspace)
         self._credentials.context = tls.etcd_context if tls else None
-        self.server.header_filter = self._check_headers if tls else None
+        self.update_header_filter()
         if tls and before and tls.trusts_less_than(before):
             self.server.evict(tls.needs_new_handshake, EVICTION_GRACE)
             self._http.evict(tls.needs_new_handshake, EVICTION_GRACE)
+
+    def update_header_filter(self) -> None:
+        """Check the headers of each call unless the port has neither TLS nor users."""
+        is_guarded = self._tls is not None or self._backend.authenticator.has_users(self._backend.keyspace)
+        self.server.header_filter = self._check_headers if is_guarded else None
 
     def _check_headers(self, call: kvwire.ServerCall) -> bool:
         """Authenticate a call from its headers, so that anonymous clients cannot send large messages."""

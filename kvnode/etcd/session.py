@@ -15,6 +15,7 @@ from kvnode import limits
 from kvnode.api.auth.authorizer import MethodAuthorizer
 from kvnode.api.auth.interceptor import await_guarded
 from kvnode.api.auth.kv_guard import KvGuard
+from kvnode.api.auth.passwords import PasswordHasher
 from kvnode.api.client_calls import AwaitedCall
 from kvnode.api.kv_service import KvService
 from kvnode.api.methods import KEYSPACE, Method
@@ -66,6 +67,7 @@ class Backend:
     watches: WatchManager
     shards: ShardAdmin
     authenticator: Authenticator
+    passwords: PasswordHasher
 
     def __post_init__(self) -> None:
         self.loop = self.watches.loop
@@ -73,7 +75,7 @@ class Backend:
         self.member = member_id(self.me)
         self.envelope = KeyspaceRequest(keyspace=self.keyspace, member=self.member).encode()
         """The fields that all requests of the port share, serialized."""
-        self.authorizer = MethodAuthorizer(self.authenticator, KEYSPACE.path)
+        self.authorizer = MethodAuthorizer(self.authenticator, KEYSPACE.path, self.keyspace)
         self.tasks = BackgroundTasks(self.loop)
         """The work that outlasts its call."""
         self._guards: dict[str, KvGuard] = {}
@@ -81,7 +83,7 @@ class Backend:
     def guard(self, label: str, method: Method = KEYSPACE) -> KvGuard:
         """Return the guard for requests that metrics and traces show as the operation `etcd_LABEL`."""
         if label not in self._guards:
-            authorizer = MethodAuthorizer(self.authenticator, method.path)
+            authorizer = MethodAuthorizer(self.authenticator, method.path, self.keyspace)
             self._guards[label] = KvGuard(
                 self.authenticator, authorizer, method.labelled(f"etcd_{label}"), self.kv
             )

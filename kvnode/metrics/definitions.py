@@ -265,7 +265,8 @@ _section("Security")
 CERTIFICATE_EXPIRES = _gauge(
     "kvnode_certificate_expires_seconds",
     'Time until a credential expires. The kind is "node", "authority", or a "user" certificate or '
-    '"token" that was used in the last ten minutes.',
+    '"token" that was used in the last ten minutes. For the kinds "port" and "client CA", `user` is the '
+    "keyspace.",
     "kind",
     "user",
 )
@@ -310,6 +311,10 @@ CORRUPT_SHARDS = _gauge(
 REPAIRS = _counter("kvnode_repairs", "Corrupt replicas that were replaced with a snapshot from a peer.")
 BACKUPS_IN_PROGRESS = _gauge(
     "kvnode_backups_in_progress", "Backups and exports for which this node retains shard snapshots."
+)
+LAST_BACKUP = _gauge(
+    "kvnode_last_backup_timestamp_seconds",
+    "Unix time of the cluster's latest backup that kvctl has stored and verified, or 0 if there is none.",
 )
 FLUSH = _histogram("kvnode_flush_duration_seconds", "Time to flush the memtables to the store.")
 

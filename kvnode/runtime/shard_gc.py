@@ -1,11 +1,14 @@
 """Schedules the garbage collection of tombstones, watermarks, history and responses in the shards led here.
 
 `kvnode.shard.gc` decides what can be collected. This module decides when, and which followers count as live.
+It also proposes the steps of the keyspaces' unfinished deletions.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Container
 from contextlib import suppress
+from functools import partial
 
 from kvapi.v1.message_pb2 import NODE_STATE_FAILED
 from kvnode import limits
@@ -13,18 +16,51 @@ from kvnode.errors import CorruptRow
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import TICKS_PER_SECOND, Subsystem
+from kvnode.runtime.prefetch import Prefetch, Prefetcher
 from kvnode.runtime.space import Space
+from kvnode.shard.budget import delete_space
+from kvnode.shard.keyspace.change_index import limit_memory
+from kvnode.shard.keyspace.deletion import verify_next_step
 from kvnode.shard.replica import Replica
+from kvnode.shard.row_spans import rows_of_step
 from kvnode.types import Shard
+
+
+class StepWaiter:
+    """The `Waiter` of the steps of deletions. After an error, the next tick tries again."""
+
+    def __init__(self, on_applied: Callable[[], None]) -> None:
+        self._on_applied = on_applied
+
+    def done(self) -> bool:
+        """Return False, because the result is always needed."""
+        return False
+
+    def set_result(self, _: object, /) -> None:
+        """Continue, because a step has been applied."""
+        self._on_applied()
+
+    def set_exception(self, _: object, /) -> None:
+        """Ignore the error."""
 
 
 class ShardGc(Subsystem):
     """Proposes garbage collection in the shards that this node leads."""
 
-    def __init__(self, driver: Driver, detector: FailureDetector, space: Space) -> None:
+    def __init__(
+        self,
+        driver: Driver,
+        detector: FailureDetector,
+        space: Space,
+        prefetcher: Prefetcher,
+        corrupt_shards: Container[Shard],
+    ) -> None:
         self._driver = driver
         self._detector = detector
         self._space = space
+        self._prefetcher = prefetcher
+        self._corrupt_shards = corrupt_shards
+        self._prefetches: dict[Shard, Prefetch] = {}
         self._ticks = 0
         self._collecting: dict[Shard, None] = {}
 
@@ -37,8 +73,13 @@ class ShardGc(Subsystem):
         driver = self._driver
         space = self._space
         self._ticks += 1
+        self._trim_indexes()
         is_due = self._ticks % TICKS_PER_SECOND == 0 or space.wants_gc
         count_max = space.rows_per_shard_max(limits.GC_TOMBSTONES_MAX)
+        for shard, replica in driver.replicas.items():
+            may_retry = is_due or shard not in self._corrupt_shards
+            if may_retry and replica.is_leader and replica.machine.keyspaces.by_name:
+                self._continue_deletions(shard)
         for shard, replica in driver.replicas.items():
             if is_due and replica.is_leader and space.has_too_many_responses(replica):
                 replica.discard_responses()
@@ -54,8 +95,58 @@ class ShardGc(Subsystem):
                     if self._detector.state(name) != NODE_STATE_FAILED and not space.blocks_gc(name)
                 ]
                 with suppress(CorruptRow):  # Skip the shard until it is repaired.
-                    replica.maybe_collect(live, count_max, waits_for_pending=not space.is_full_of_tombstones)
+                    is_urgent = space.is_full_of_tombstones or self._deletion_needs_gc(replica)
+                    replica.maybe_collect(live, count_max, waits_for_pending=not is_urgent)
                 driver.wake(shard)
+
+    def _continue_deletions(self, shard: Shard) -> None:
+        """Propose the next steps. Each step that is applied calls this again, without waiting for a tick."""
+        driver = self._driver
+        replica = driver.replicas.get(shard)
+        if replica is None or driver.out_of_space or self._space.is_flush_behind():
+            return
+        due = replica.deletions_due()
+        if not due or self._deletion_needs_gc(replica):
+            return
+        # The only intact copy of a shard could not apply a step with a corrupt row, nor any later entry.
+        verifies = shard in self._corrupt_shards or len(replica.raft.voters) == 1
+        if verifies and self._waits_for_disk(replica, list(due)):
+            return
+        for name, deletion in due.items():
+            with suppress(CorruptRow):
+                if verifies:
+                    verify_next_step(replica.machine, replica.machine.expiry, deletion)
+                replica.propose_step(name, StepWaiter(partial(self._continue_deletions, shard)))
+                driver.wake(shard)
+
+    def _waits_for_disk(self, replica: Replica, keyspaces: list[str]) -> bool:
+        """Return False if the rows of the next steps may be read now. Otherwise load them, and continue."""
+        if not self._prefetcher.is_cold:
+            return False
+        shard = replica.shard
+        if shard not in self._prefetches:
+            self._prefetches[shard] = Prefetch(self._prefetcher, partial(self._continue_deletions, shard))
+        rows = [row for name in keyspaces for row in rows_of_step(replica.machine, name)]
+        return not self._prefetches[shard].is_ready({shard: rows})
+
+    def _deletion_needs_gc(self, replica: Replica) -> bool:
+        """Return True if a deletion must wait, because more tombstones would use up the reserve."""
+        machine = replica.machine
+        for keyspace in machine.keyspaces.by_name.values():
+            if (deletion := keyspace.deletion) is not None:
+                next_key = deletion.ranges[deletion.finished_ranges].start
+                if self._space.needs_gc_for(machine.tombstones * delete_space(next_key, True)):
+                    return True
+        return False
+
+    def _trim_indexes(self) -> None:
+        """Limit the memory of the keyspaces' indexes, on followers too."""
+        indexes = []
+        for replica in self._driver.replicas.values():
+            for keyspace in replica.machine.keyspaces.by_name.values():
+                keyspace.index.discard_before(keyspace.info.compacted)
+                indexes.append(keyspace.index)
+        limit_memory(indexes)
 
     def _collect_history(self, replica: Replica, count_max: int, is_due: bool) -> None:
         """Collect once a second, and on every tick for as long as something is left."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from typing import Final
 
 from kvcommon.keyspaces import prefix_of
@@ -41,6 +42,30 @@ def _add_nested(txn: EtcdTxnRequest, found: list[EtcdRequestOp]) -> None:
             _add_nested(operation.request_txn, found)
 
 
+class KeyRanges:
+    """A union of ranges of native keys."""
+
+    def __init__(self) -> None:
+        self._bounds: list[bytes] = []
+        """The starts and ends of disjoint ranges, in ascending order."""
+
+    def add(self, start: bytes, end: bytes) -> None:
+        """Add the keys in [start, end)."""
+        if start < end:
+            first = bisect_left(self._bounds, start)
+            last = bisect_right(self._bounds, end)
+            self._bounds[first:last] = ([] if first % 2 else [start]) + ([] if last % 2 else [end])
+
+    def holds(self, key: bytes) -> bool:
+        """Return True if the key is in one of the ranges."""
+        return bisect_right(self._bounds, key) % 2 == 1
+
+    def skip(self, key: bytes) -> bytes:
+        """Return the first key from `key` on that is in none of the ranges."""
+        at = bisect_right(self._bounds, key)
+        return self._bounds[at] if at % 2 else key
+
+
 class Footprint:
     """The native keys that a request's key operations may touch, whichever branches are taken."""
 
@@ -49,9 +74,11 @@ class Footprint:
         self.reads: list[Interval] = []
         self.puts: list[bytes] = []
         self.deletes: list[Interval] = []
+        self.attaches_keys = False
         for operation in operations_of(request):
             if (put := operation.request_put) is not None:
                 self.puts.append(self.prefix + put.key)
+                self.attaches_keys = self.attaches_keys or put.lease != 0
             elif (read := operation.request_range) is not None:
                 self.reads.append(self._interval(read.key, read.range_end))
             elif (delete := operation.request_delete_range) is not None:
