@@ -45,6 +45,7 @@ COMMANDS = {
     "stats": "stats",
     "health": "health",
     "latency": "latency",
+    "ui": "ui",
     "report": "report",
     "availability": "availability",
     "bench": "bench",

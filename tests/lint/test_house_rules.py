@@ -13,7 +13,7 @@ from tests.support.source_files import PRODUCT, ROOT, imports, parse, place, pyt
 
 LEFTOVER = re.compile(r"\b(" + "|".join(("TO" + "DO", "FIX" + "ME", "X" * 3)) + r")\b")
 MACHINE_PATH = re.compile(r"(?<![\w.])/(work|root|home|Users)/\w")
-COMPUTING = ("availability", "bench", "demo", "playground", "report", "traces")
+COMPUTING = ("availability", "bench", "console", "demo", "playground", "report", "traces")
 """Packages of kvctl that only compute results and must not print."""
 CLIENT_MAY_IMPORT = {
     "kvwire": ("kvwire", "grpc", "hpack"),
@@ -45,7 +45,10 @@ CLIENT_MAY_IMPORT = {
         "hdrh",
         "cryptography",
         "duckdb",
+        "jinja2",
         "markupsafe",
+        "starlette",
+        "uvicorn",
         "prometheus_client",
         "psutil",
         "opentelemetry",

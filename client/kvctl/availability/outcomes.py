@@ -31,11 +31,23 @@ ANSWERS: Final = (
 """Outcomes that count as answered."""
 NOT_COUNTED: Final = ("CANCELLED",)
 """Outcomes that count neither way, because the caller cancelled the request."""
+BATCH: Final = "batch"
+"""Batches are excluded from totals, because their operations are counted individually."""
 
 
 def is_unanswered(outcome: str) -> bool:
     """Return True if the outcome means that the cluster failed to serve the request."""
     return outcome not in ANSWERS + NOT_COUNTED
+
+
+def unanswered_counts(rate: SuccessRate) -> Mapping[str, int]:
+    """Return the number of unanswered requests by error reason."""
+    return {outcome: number for outcome, number in rate.counts.items() if is_unanswered(outcome)}
+
+
+def client_operations(rates: Iterable[SuccessRate]) -> list[SuccessRate]:
+    """Return the rates of client operations, excluding sub-requests and batches."""
+    return [rate for rate in rates if "/" not in rate.operation and rate.operation != BATCH]
 
 
 def success_rates(counts: Mapping[tuple[str, str, str], int]) -> tuple[SuccessRate, ...]:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from kvctl.cli.errors import NO_ANSWER, CliError
-from kvctl.cli.format import enum_name, message_json, size_text
+from kvctl.cli.format import duration_text, enum_name, message_json, size_text
 from kvctl.cli.output import Notice
 
 if TYPE_CHECKING:
@@ -54,6 +54,22 @@ def member_state_text(member: cluster_pb2.Member) -> str:
 def degraded_text(member: cluster_pb2.Member) -> str:
     """Explain why a member is degraded."""
     return f"{member.name} is degraded, because {member.degraded}"
+
+
+def plan_text(node: cluster_pb2.NodeShards) -> str:
+    """Return what a node waits for, or that it is being drained or removed, or else an empty string."""
+    return node.waits_for or ("", "being drained", "being removed")[node.plan]
+
+
+def snapshot_left_text(snapshot: cluster_pb2.SnapshotStatus) -> str:
+    """Format the time that a snapshot still needs, or the reason why that is not known."""
+    if snapshot.queued:
+        return "queued"
+    if snapshot.HasField("remaining_ms"):
+        return duration_text(snapshot.remaining_ms / 1000)
+    if snapshot.waiting:
+        return f"waiting for {snapshot.follower}"
+    return "installing" if snapshot.installing else "unknown"
 
 
 def used_text(response: cluster_pb2.StatusResponse) -> str:

@@ -18,7 +18,7 @@ from kvcommon.member_names import is_named, node_of
 from kvctl.cli.completion import node_argument
 from kvctl.cli.errors import CliError, ExitCode, successes, usage
 from kvctl.cli.format import count_text, message_json, size_text
-from kvctl.cli.format_status import degraded_text, member_state_text
+from kvctl.cli.format_status import degraded_text, member_state_text, plan_text
 from kvctl.cli.options import (
     CLUSTER,
     Context,
@@ -39,8 +39,6 @@ if TYPE_CHECKING:
 
 POLL_INTERVAL_S = 0.2
 PROGRESS_INTERVAL_S = 2.0
-PLANS = ("", "drained", "removed")
-"""The final state of a member for each value of `NodeShards.plan`."""
 
 NodeArgument = Annotated[str, node_argument("NODE", "Name of the node.")]
 WaitOption = Annotated[
@@ -64,16 +62,8 @@ class Direction(StrEnum):
 
 
 def _nodes(context: Context) -> cluster_pb2.NodesResponse:
-    """Fetch the node list from the leader of shard 0, or from any node if the leader is unreachable."""
-    from kvapi.v1 import cluster_pb2
-
     with context.admin() as admin:
-        topology = admin.topology()
-        addresses = {member.name: member.address for member in topology.members}
-        leader = addresses.get(topology.shards[0].leader if topology.shards else "")
-        if leader:
-            admin.endpoints = [leader, *(endpoint for endpoint in admin.endpoints if endpoint != leader)]
-        return admin.any(lambda stub, timeout_s: stub.Nodes(cluster_pb2.NodesRequest(), timeout=timeout_s))[1]
+        return admin.nodes()
 
 
 def _numbers(shards: Iterable[int]) -> str:
@@ -84,7 +74,6 @@ def _table(response: cluster_pb2.NodesResponse) -> Result:
     rows = []
     for node in response.nodes:
         moving = [*(f"+{shard}" for shard in node.arriving), *(f"-{shard}" for shard in node.leaving)]
-        plan = f"being {PLANS[node.plan]}" if node.plan else ""
         state = member_state_text(node.member)
         rows.append(
             [
@@ -95,7 +84,7 @@ def _table(response: cluster_pb2.NodesResponse) -> Result:
                 _numbers(node.shards),
                 _numbers(node.leads),
                 " ".join(moving) or "-",
-                node.waits_for or plan or "-",
+                plan_text(node) or "-",
             ]
         )
     headers = ["node", "address", "state", "zone", "shards", "leads", "moves", "note"]

@@ -207,7 +207,7 @@ def up(
     if (added or transport or etcd is not None) and len(started) + len(non_members) < len(playground.names):
         notices.append("restart the running nodes to apply the new settings: kvctl cluster restart")
     notices.append(
-        "try: kvctl put greeting hello    "
+        "try: kvctl put greeting hello    watch it: kvctl ui    "
         f"stop it: kvctl cluster down --dir {_short_path(playground.directory)}"
     )
     return Result(data, [",".join(playground.endpoints), *map(Notice, notices)])

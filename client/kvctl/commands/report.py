@@ -1,6 +1,6 @@
 """The `kvctl report` command, which writes an HTML report on a cluster's latency and availability.
 
-`kvctl.report` is imported inside the command to keep the start-up of kvctl fast.
+`kvctl.report` and `kvctl.console` are imported inside the command to keep the start-up of kvctl fast.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from kvctl.trace_sources import notes
 
 if TYPE_CHECKING:
     from kvctl.report.model import Report
+    from kvctl.traces.store import TraceStore
 
 TIMEOUT_S = 20.0
 STDOUT = "-"
@@ -48,17 +49,19 @@ def report(
         ),
     ] = 20,
 ) -> Result:
-    """Write an HTML report on latency, stages, slow requests, availability and outcomes.
+    """Save the overview and latency pages of kvctl ui, with the slowest requests, as an HTML report.
 
     The report is a single file that works offline. If you pass trace files, the cluster is queried only if
     you also pass --endpoints or --dir.
     """
-    from kvctl.report.page import page
+    from kvctl.console.saved import saved_page
+    from kvctl.traces.store import TraceStore
 
     if output != STDOUT and Path(output).is_dir():
         raise usage(f"{output} is a directory", "pass a file name, for example: kvctl report -o report.html")
-    found = _collect(context, files or [], slowest)
-    content = page(found).encode("utf-8", "backslashreplace")
+    with TraceStore() as store:
+        found = _collect(context, store, files or [], slowest)
+        content = saved_page(found, store).encode("utf-8", "backslashreplace")
     if output_name(output) == STDOUT:
         return Result(parts=[content])
     with open_output(output) as target:
@@ -67,35 +70,33 @@ def report(
     return Result(data, [f"{output}: {size_text(len(content))}"])
 
 
-def _collect(context: Context, files: list[Path], limit: int) -> Report:
+def _collect(context: Context, store: TraceStore, files: list[Path], limit: int) -> Report:
     """Collect the report's data. Missing sources are noted on standard error and in the report."""
     from kvctl.report.fetch import LiveData, fetch_live
     from kvctl.report.gather import build_report
     from kvctl.report.model import Sources
     from kvctl.traces.read import ReadStatus, read_files
-    from kvctl.traces.store import TraceStore
 
     sources = Sources(int(time.time() * 1000))
     live: LiveData | None = None
     reading = ReadStatus()
-    with TraceStore() as store:
-        if files:
-            store.add(read_files(files, reading))
-            sources.files = [str(file) for file in reading.files]
-        if not files or context.endpoints_option or context.directory:
-            sources.queried = context.endpoints
-            try:
-                live = fetch_live(sources.queried, context.timeout_option_s or TIMEOUT_S, store)
-                sources.unreachable = live.unreachable
-                sources.denied = live.denied
-            except CliError as failure:
-                if not files:
-                    raise
-                failures = sources.denied if failure.is_denial else sources.unreachable
-                failures["the cluster"] = failure.message
-        sources.corrupt_lines = reading.corrupt_lines
-        for text in notes(reading):
-            note(text)
-        for node, reason in sorted((sources.unreachable | sources.denied).items()):
-            note(f"no data for {node}: {reason}")
-        return build_report(store, live, sources, limit)
+    if files:
+        store.add(read_files(files, reading))
+        sources.files = [str(file) for file in reading.files]
+    if not files or context.endpoints_option or context.directory:
+        sources.queried = context.endpoints
+        try:
+            live = fetch_live(sources.queried, context.timeout_option_s or TIMEOUT_S, store)
+            sources.unreachable = live.unreachable
+            sources.denied = live.denied
+        except CliError as failure:
+            if not files:
+                raise
+            failures = sources.denied if failure.is_denial else sources.unreachable
+            failures["the cluster"] = failure.message
+    sources.corrupt_lines = reading.corrupt_lines
+    for text in notes(reading):
+        note(text)
+    for node, reason in sorted((sources.unreachable | sources.denied).items()):
+        note(f"no data for {node}: {reason}")
+    return build_report(store, live, sources, limit)

@@ -13,6 +13,7 @@ from kvctl.cli.format_status import (
     degraded_text,
     failure_notes,
     leads_text,
+    snapshot_left_text,
     state_text,
     status_json,
     used_text,
@@ -115,20 +116,15 @@ def snapshots_table(nodes: Nodes) -> Table:
         for snapshot in status.snapshots:
             names = [f"shard {snapshot.shard}", status.node.name, snapshot.follower]
             if snapshot.queued:
-                rows.append([*names, "", "", "", "queued"])
+                rows.append([*names, "", "", "", snapshot_left_text(snapshot)])
                 continue
-            left = "installing" if snapshot.installing else "unknown"
-            if snapshot.HasField("remaining_ms"):
-                left = duration_text(snapshot.remaining_ms / 1000)
-            elif snapshot.waiting:
-                left = f"waiting for {snapshot.follower}"
             rows.append(
                 [
                     *names,
                     f"{100 * snapshot.sent_rows // max(1, snapshot.total_rows)}%",
                     size_text(snapshot.sent_bytes),
                     duration_text(snapshot.elapsed_ms / 1000),
-                    left,
+                    snapshot_left_text(snapshot),
                 ]
             )
     headers = ["snapshot", "from", "to", "done", "sent", "elapsed", "left"]

@@ -160,6 +160,14 @@ class Admin(Channels):
         request = cluster_pb2.TopologyRequest()
         return self.any(lambda stub, timeout_s: stub.Topology(request, timeout=timeout_s))[1]
 
+    def nodes(self) -> cluster_pb2.NodesResponse:
+        """Return the node list of the leader of shard 0, or of any node if that leader is unreachable."""
+        topology = self.topology()
+        addresses = {member.name: member.address for member in topology.members}
+        if leader := addresses.get(topology.shards[0].leader if topology.shards else ""):
+            self.endpoints = [leader, *(endpoint for endpoint in self.endpoints if endpoint != leader)]
+        return self.any(lambda stub, timeout_s: stub.Nodes(cluster_pb2.NodesRequest(), timeout=timeout_s))[1]
+
     def change_members(self, **change: Any) -> cluster_pb2.ChangeMembersResponse:
         """Submit a membership change, which is given as one field of `ChangeMembersRequest`."""
         request = cluster_pb2.ChangeMembersRequest(**change)

@@ -1,5 +1,1 @@
-"""Builds the self-contained HTML report on a cluster's latency and availability.
-
-`fetch` queries the cluster, and `gather` turns the responses and traces into the data classes of `model`.
-Each section has a module that renders it with `markup`, `scales` and `charts`. `page` assembles the sections.
-"""
+"""Gathers the figures of `kvctl report` and of the console's latency page. `kvctl.console` renders them."""

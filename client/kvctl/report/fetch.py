@@ -1,4 +1,4 @@
-"""Fetches the topology, availability, latency and traces for the report from a running cluster.
+"""Fetches the health, availability, latency and traces for the report from a running cluster.
 
 Each query gets its own share of the timeout, so that a hanging node cannot use up the time of later queries.
 Traces are fetched last, because they take the nodes longest to return.
@@ -7,22 +7,21 @@ Traces are fetched last, because they take the nodes longest to return.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
-from kvapi.v1 import cluster_pb2, message_pb2
+from kvapi.v1 import cluster_pb2
 from kvctl.availability.fetch import collect
 from kvctl.availability.merge import availability
 from kvctl.availability.model import Availability
 from kvctl.cli.errors import CliError
-from kvctl.cli.format import enum_name
+from kvctl.health import Examination, examine
 from kvctl.remote.admin import Admin
-from kvctl.report.model import Member
 from kvctl.traces.latency import Snapshot, read_latency
 from kvctl.traces.read import ReadStatus, read_live
 from kvctl.traces.store import TraceStore
 
-QUERY_COUNT = 4
+QUERY_COUNT = 6
 
 
 @dataclass(slots=True)
@@ -30,7 +29,9 @@ class LiveData:
     """The data fetched from a running cluster."""
 
     cluster_id: str = ""
-    members: Sequence[Member] = ()
+    members: Sequence[str] = ()
+    examination: Examination | None = None
+    placement: cluster_pb2.NodesResponse | None = None
     latency: Snapshot = field(default_factory=Snapshot)
     availability: Availability | None = None
     unreachable: dict[str, str] = field(default_factory=dict)
@@ -48,9 +49,13 @@ def fetch_live(endpoints: Sequence[str], timeout_s: float, store: TraceStore) ->
     query_timeout_s = timeout_s / QUERY_COUNT
     with Admin(endpoints, query_timeout_s) as admin:
         topology = admin.topology()
-    live = LiveData(topology.cluster_id, _members(topology))
+    live = LiveData(topology.cluster_id, [member.name for member in topology.members])
     addresses = [member.address for member in topology.members]
     denials: dict[str, CliError] = {}
+    with Admin(endpoints, query_timeout_s) as admin, _record_denial(denials, "status"):
+        live.examination = examine(admin, topology)
+    with Admin(endpoints, query_timeout_s) as admin, suppress(CliError):  # This only adds zones and moves.
+        live.placement = admin.nodes()
     with Admin(endpoints, query_timeout_s) as admin, _record_denial(denials, "availability"):
         live.availability = _availability(admin, live.unreachable)
     with Admin(addresses, query_timeout_s) as admin, _record_denial(denials, "latency"):
@@ -74,20 +79,6 @@ def _record_denial(denials: dict[str, CliError], part: str) -> Iterator[None]:
         if not failure.is_denial:
             raise
         denials[part] = failure
-
-
-def _members(topology: cluster_pb2.TopologyResponse) -> list[Member]:
-    return [
-        Member(
-            member.name,
-            member.address,
-            enum_name(message_pb2.NodeState, member.state),
-            member.incarnation,
-            sum(member.name in shard.replicas for shard in topology.shards),
-            [shard.shard for shard in topology.shards if shard.leader == member.name],
-        )
-        for member in topology.members
-    ]
 
 
 def _availability(admin: Admin, unreachable: dict[str, str]) -> Availability | None:

@@ -9,10 +9,10 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 
 from kvctl.availability.model import Availability, NodeAvailability, SuccessRate
-from kvctl.cli.format import count_text, time_text
-from kvctl.report.format import count, duration_ms_text, percent_text
+from kvctl.availability.outcomes import client_operations, unanswered_counts
+from kvctl.cli.format import count_text
+from kvctl.report.format import count, duration_ms_text, moment_text, percent_text
 from kvctl.report.model import Kind, Report
-from kvctl.report.outcomes import client_operations, unanswered_counts
 from kvctl.traces.format import format_duration, join_names, times
 
 SENTENCES_MAX = 3
@@ -67,7 +67,7 @@ def _failures(node: NodeAvailability) -> str:
     figures = node.figures
     longest = figures.longest
     if figures.failures == 1 and longest is not None:
-        since = time_text(longest.interval.from_ms)
+        since = moment_text(longest.interval.from_ms)
         verb = "has been" if longest.ongoing else "was"
         return f"{node.name} failed at {since} and {verb} down for {duration_ms_text(longest.interval.ms)}"
     downtime = duration_ms_text(figures.failed_ms)

@@ -1,6 +1,8 @@
-"""Formats numbers, times and percentages for the report. Request durations use `kvctl.traces.format`."""
+"""Formats numbers, times and percentages for the console and the report. Request durations use `kvctl.traces.format`."""
 
 from __future__ import annotations
+
+from datetime import UTC, datetime
 
 from kvctl.cli.format import duration_text, time_text
 
@@ -34,9 +36,10 @@ def duration_ms_text(ms: float | None) -> str:
     return NONE if ms is None else duration_text(ms / 1000)
 
 
-def time_of_day_text(unix_ms: int) -> str:
-    """Format the time of day, such as "12:00:00.123Z"."""
-    return time_text(unix_ms).partition("T")[2]
+def moment_text(unix_ms: int) -> str:
+    """Format a time for a sentence, such as "22:13:35 UTC on 14 Nov"."""
+    moment = datetime.fromtimestamp(unix_ms // 1000, UTC)
+    return f"{moment:%H:%M:%S} UTC on {moment.day} {moment:%b}"
 
 
 def tick_time(unix_ms: int, step_ms: int) -> str:

@@ -20,7 +20,6 @@ from kvctl.report.model import (
     Kind,
     Latency,
     LatencyBucket,
-    Member,
     OverTime,
     Report,
     SlowRequest,
@@ -82,6 +81,13 @@ def with_clients(counted: Latency, traced: Latency) -> Latency:
     together = {**counted.distributions, **seen}
     distributions = {kind: together[kind] for kind in sorted(together, key=lambda kind: kind.is_subrequest)}
     return Latency(counted.since_ms, distributions, {**traced.stages, **counted.stages})
+
+
+def latency(store: TraceStore, snapshot: Snapshot) -> Latency | None:
+    """Return the latency from the nodes' histograms where there are any, and from the traces otherwise."""
+    counted = latency_of_nodes(snapshot)
+    traced = latency_of_spans(store)
+    return with_clients(counted, traced) if counted and traced else counted or traced
 
 
 def _latency(
@@ -149,10 +155,11 @@ def slowest(store: TraceStore, limit: int) -> list[SlowRequest]:
           <= {PER_KIND})"""
     found = store.slowest(f"not background and {chosen}", limit=None)
     rows_max = min(ROWS_MAX, TOTAL_ROWS_MAX // max(len(found), 1))
-    return [_slow(store, trace, node, rows_max) for trace, node in found]
+    return [slow_request(store, trace, node, rows_max) for trace, node in found]
 
 
-def _slow(store: TraceStore, trace: Trace, node: Node, rows_max: int) -> SlowRequest:
+def slow_request(store: TraceStore, trace: Trace, node: Node, rows_max: int = ROWS_MAX) -> SlowRequest:
+    """Explain one request of a trace, and select the rows of its waterfall."""
     parts = by_part(critical_path(node))
     alone = Trace(trace.trace_id, [node], trace.related)
     all_rows = rows(alone)
@@ -236,18 +243,18 @@ def window_of_spans(store: TraceStore) -> tuple[int, int] | None:
 
 def build_report(store: TraceStore, live: LiveData | None, sources: Sources, limit: int) -> Report:
     """Build the report from the traces in `store` and the cluster's data, with `limit` slowest requests."""
-    live = live or LiveData(members=[Member(name) for name in _nodes(store)])
+    live = live or LiveData(members=_nodes(store))
     sources.spans = store.span_count()
     sources.requests = store.count("not background")
     found = live.availability
-    counted = latency_of_nodes(live.latency)
-    traced = latency_of_spans(store)
     return Report(
         sources,
         cluster_id=live.cluster_id,
         members=live.members,
+        examination=live.examination,
+        placement=live.placement,
         window=_window(found, store),
-        latency=with_clients(counted, traced) if counted and traced else counted or traced,
+        latency=latency(store, live.latency),
         over_time=over_time(store),
         slowest=slowest(store, limit),
         slowest_of_all=limit,

@@ -1,4 +1,4 @@
-"""Data classes for the report's content. `gather` fills them, and the section modules render them."""
+"""Data classes for the report's content. `gather` fills them, and `kvctl.console` renders them."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from kvapi.v1 import cluster_pb2
 from kvcommon.histogram import Histogram
 from kvctl.availability.model import Availability, SuccessRate
+from kvctl.health import Examination
 from kvctl.traces.critical_path import Part
 from kvctl.traces.explain import Explanation
 from kvctl.traces.latency import Row as StageRow
@@ -108,19 +110,6 @@ class Event:
     cause: str
 
 
-@dataclass(frozen=True, slots=True)
-class Member:
-    """A node of the cluster."""
-
-    name: str
-    address: str = ""
-    state: str = ""
-    incarnation: int = 0
-    shards: int = 0
-    """The number of shards that the node hosts."""
-    leads: Sequence[int] = ()
-
-
 @dataclass(slots=True)
 class Sources:
     """The report's data sources, and the data that could not be obtained."""
@@ -145,7 +134,10 @@ class Report:
 
     sources: Sources
     cluster_id: str = ""
-    members: Sequence[Member] = ()
+    members: Sequence[str] = ()
+    """The names of the cluster's members, or of the nodes in the traces."""
+    examination: Examination | None = None
+    placement: cluster_pb2.NodesResponse | None = None
     window: tuple[int, int] | None = None
     """The first and last time covered by the data, in Unix milliseconds."""
     latency: Latency | None = None

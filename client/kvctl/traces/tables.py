@@ -126,14 +126,14 @@ def _related_table(trace: Trace) -> Table:
             span.node,
             f"{(span.start_ns - begin_ns) / 1e6:+.1f} ms",
             format_duration(span.duration_ns),
-            _details(span),
+            span_details(span),
         ]
         for span in trace.related
     ]
     return Table(["related", "node", "start", "time", "details"], table, right="start time")
 
 
-def _details(span: Span) -> str:
+def span_details(span: Span) -> str:
     """Format the span's `kvnode.*` attributes, except for the stage."""
     return ", ".join(
         f"{name.removeprefix('kvnode.')} {value}"

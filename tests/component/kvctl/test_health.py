@@ -11,7 +11,8 @@ import pytest
 
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
 from kvctl.cli.errors import CliError, ExitCode
-from kvctl.commands.health import LAG_ENTRIES_MAX, check_health, evaluate_health, format_health
+from kvctl.commands.health import check_health, format_health
+from kvctl.health import LAG_ENTRIES_MAX, evaluate_health
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.fake_cluster import Fault
 from tests.support.fake_refusals import Refusal

@@ -48,8 +48,8 @@ def imported_by(code: str, *arguments: str) -> set[str]:
         (SDK, "duckdb hdrh kvctl kvnode opentelemetry.sdk prometheus_client pydantic rich typer"),
         (
             ALL_COMMANDS,
-            "duckdb grpc hdrh kvclient kvctl.bench.plan kvctl.report.page kvctl.traces.store pydantic "
-            "rich.console",
+            "duckdb grpc hdrh kvclient kvctl.bench.plan kvctl.console kvctl.traces.store pydantic "
+            "jinja2 rich.console starlette uvicorn",
         ),
     ],
     ids=["kvnode run", "kvnode entry point", "import kvclient", "all kvctl commands"],

@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 
 from kvapi.v1 import cluster_pb2, kv_pb2, members_pb2
 from kvclient import AsyncClient, errors
-from kvctl.commands.health import evaluate_health
+from kvctl.health import evaluate_health
 from kvnode.codec.messages import HeartbeatRequest
 from kvnode.errors import InvalidRequest, StaleDataDir, Unavailable
 from kvnode.peer.header import header_of

@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 
 from kvapi.v1 import cluster_pb2
 from kvclient import AsyncClient
-from kvctl.commands.health import evaluate_health
+from kvctl.health import evaluate_health
 from kvnode.errors import InvalidRequest
 from kvnode.protocol.raft import leader
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster

@@ -12,7 +12,7 @@ import pytest
 from kvapi.v1 import cluster_pb2, kv_pb2
 from kvclient import AsyncClient, KvError, Put
 from kvcommon.hashing import shard_of
-from kvctl.commands.health import evaluate_health
+from kvctl.health import evaluate_health
 from kvnode.errors import KvnodeError
 from kvnode.protocol.failure_detection.degradation import HOLD_MIN
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster

@@ -1,4 +1,4 @@
-"""Defines the report's colours for stages, operations and nodes, in a light and a dark theme.
+"""Defines the colours of stages and nodes, in a light and a dark theme.
 
 The hues come from the colour-blind-safe palette of Okabe and Ito. Related stages share a hue and differ in
 lightness.
@@ -58,27 +58,6 @@ STAGES: Mapping[str, Colour] = {
 """The stages in stacking order."""
 REST = Colour("#9aa0a6", "#7d848c", "all other stages")
 
-OPERATIONS: Mapping[str, Colour] = {
-    "put": Colour("#0072b2", "#4aa8e0"),
-    "get": Colour("#009e73", "#1fb98c"),
-    "delete": Colour("#d55e00", "#ee8135"),
-    "deleteprefix": Colour("#e0218a", "#ff5fb0"),
-    "range": Colour("#b0588f", "#dd93c0"),
-    "txn": Colour("#b98000", "#e6ac2e"),
-    "batch": Colour("#5d6674", "#aab3c0"),
-    "increment": Colour("#5b3fb5", "#a793f5"),
-    "watch": Colour("#00a3b8", "#6fe3f0"),
-    "operation": Colour("#7a4a21", "#b98a62"),
-    "grant": Colour("#6b9a00", "#a9d23f"),
-    "renew": Colour("#1f5c2e", "#b8e8b0"),
-    "revoke": Colour("#a31621", "#f0606a"),
-    "leases": Colour("#1b2a6b", "#5f74e0"),
-}
-OPERATION = Colour("#9aa0a6", "#7d848c")
-"""The colour of operations that this release does not know."""
-DASHES: Mapping[str, str] = {"eventual": "2 4", "session": "8 4", "bounded": "10 3 2 3"}
-"""The dash pattern of a line by consistency. Other consistencies get a solid line."""
-
 NODES = (
     Colour("#bcd9ee", "#2b4d66"),
     Colour("#c4e3d2", "#2a5643"),
@@ -98,12 +77,6 @@ def stage_class(stage: str) -> str:
     return f"s-{re.sub('[^a-z]', '-', stage)}" if stage in STAGES else "s-rest"
 
 
-def operation_class(operation: str) -> str:
-    """Return the CSS class for an operation's colour. "txn/prepare" uses the colour of "txn"."""
-    name = operation.partition("/")[0]
-    return f"o-{name}" if name in OPERATIONS else "o-rest"
-
-
 def node_class(names: list[str], name: str) -> str:
     """Return the CSS class for a node's colour, based on its position in `names`."""
     return f"n-{names.index(name) % len(NODES)}" if name in names else "n-rest"
@@ -115,16 +88,12 @@ def stage_order(stage: str) -> tuple[int, str]:
 
 
 def css() -> str:
-    """Return CSS that sets the variable `--c` for each class in both themes. Print uses the light theme."""
-    light = "\n".join(f".{name}{{--c:{style.light}}}" for name, style in _classes())
-    dark = "\n".join(f".{name}{{--c:{style.dark}}}" for name, style in _classes())
-    return f"{light}\n@media screen and (prefers-color-scheme:dark){{\n{dark}\n}}\n"
+    """Return CSS that sets the variable `--c` for each class in both themes."""
+    return "".join(f".{name}{{--c:light-dark({style.light},{style.dark})}}\n" for name, style in _classes())
 
 
 def _classes() -> Iterator[tuple[str, Colour]]:
     yield from ((stage_class(stage), style) for stage, style in STAGES.items())
     yield "s-rest", REST
-    yield from ((operation_class(operation), style) for operation, style in OPERATIONS.items())
-    yield "o-rest", OPERATION
     yield from ((f"n-{position}", style) for position, style in enumerate(NODES))
     yield "n-rest", Colour("#dddddd", "#444444")

@@ -1,0 +1,342 @@
+"""Maps the console's URLs to pages and actions. `guard` has already checked each request.
+
+All URLs are relative and have one segment, and the query holds the whole state of a view. A live page polls
+its own URL with htmx. GET never changes anything, and every POST needs a console that may write.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+from urllib.parse import parse_qsl
+
+from starlette.applications import Starlette
+from starlette.concurrency import run_in_threadpool
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, PlainTextResponse, RedirectResponse, Response
+from starlette.routing import Mount, Route
+from starlette.staticfiles import StaticFiles
+
+from kvclient import CompareFailed
+from kvcommon.keyspaces import split_key
+from kvctl.cli.errors import CliError, ExitCode, not_found, usage
+from kvctl.cli.output import Encoding
+from kvctl.console import keys, latency, palette
+from kvctl.console.overview import headline_of, nodes_of
+from kvctl.console.playground import DELAY_MS, FAULT_S, HOT_KEY, Controls
+from kvctl.console.rendering import render, url
+from kvctl.console.sources import Sources
+from kvctl.console.timeline import timeline_of
+from kvctl.remote.keyspaces import KeyspaceClient
+
+FORM_SIZE_BYTES_MAX = 1024 * 1024
+WINDOWS_S = {"15 min": 900, "1 h": 3600, "1 day": 86_400, "all": None}
+TRACES_FRESH_S = 5
+"""Opening the latency page fetches the traces again if they are older."""
+HISTORY_MAX = 20
+COUNT_TIMEOUT_S = 30
+STATUS_CODES = {ExitCode.NOT_FOUND: 404, ExitCode.USAGE: 400, ExitCode.REFUSED: 403}
+
+
+class Fields(dict[str, bytes]):
+    """The fields of a query or a form. They are bytes, because a key need not be text."""
+
+    def __init__(self, encoded: bytes) -> None:
+        pairs = parse_qsl(encoded.decode("latin-1"), encoding="latin-1")
+        super().__init__((name, value.encode("latin-1")) for name, value in pairs)
+
+    def __missing__(self, name: str) -> bytes:
+        return b""
+
+    def text(self, name: str) -> str:
+        return self[name].decode(errors="replace").strip()
+
+    def number(self, name: str) -> float | None:
+        """Return a field that is a time or a duration in milliseconds, or None if it is missing."""
+        if not self[name]:
+            return None
+        with suppress(ValueError):
+            if math.isfinite(number := float(self[name])) and 0 <= number < 1e13:
+                return number
+        raise usage(f"{name} must be a number of milliseconds, but is {self.text(name)!r}")
+
+    def revision(self) -> int:
+        """Return the revision that a change expects. It is mandatory, so that nothing is overwritten."""
+        if not self["revision"].isdigit() or len(self["revision"]) > 19:
+            raise usage("the form does not contain the key's revision", "open the key again")
+        return int(self["revision"])
+
+
+class Visit:
+    """One request. Each public method responds to one URL, and may raise `CliError`."""
+
+    def __init__(self, sources: Sources, section: str, request: Request, form: bytes) -> None:
+        self._sources = sources
+        self._section = section
+        self._query = Fields(request.scope["query_string"])
+        self._form = Fields(form)
+        self._is_poll = "hx-request" in request.headers
+        self._is_get = request.method == "GET"
+        self._url = url(request.scope["path"].rpartition("/")[2] or ".", self._query)
+
+    def respond(self, view: Callable[[Visit], Response]) -> Response:
+        """Call `view`, and turn its error into a page."""
+        try:
+            if not self._is_get and not self._sources.may_write:
+                raise CliError(
+                    ExitCode.REFUSED,
+                    "READ_ONLY",
+                    "the console is read-only",
+                    "start it with kvctl ui --write",
+                )
+            return view(self)
+        except CliError as error:
+            # htmx shows only successful responses. Polling lets the page return when the cluster does.
+            status = 200 if self._is_poll else STATUS_CODES.get(error.code, 503)
+            retries = self._is_get and error.code is ExitCode.UNAVAILABLE
+            return self._page("error", status, error=error, poll_s=2 if retries else 0)
+
+    def _page(self, template: str, status: int = 200, **values: Any) -> Response:
+        sources = self._sources
+        common = {"section": self._section, "poll_url": self._url, "poll_s": 0, "sources": sources}
+        if cluster := sources.cluster:
+            cluster.traffic.refresh()  # The charts then have a history when the user returns to them.
+            health = cluster.health.read(0)
+            identity = cluster.identity.read(0).value
+            common |= {"health": health, "headline": headline_of(health), "identity": identity}
+        return HTMLResponse(render(template, **common | values), status)
+
+    def home(self) -> Response:
+        return RedirectResponse("overview" if self._sources.cluster else "latency", 303)
+
+    def status(self) -> Response:
+        return self._page("status")
+
+    # Overview.
+
+    def overview(self) -> Response:
+        return self._page("overview", poll_s=1, **self._cluster_views())
+
+    def _cluster_views(self) -> dict[str, Any]:
+        cluster = self._sources.require_cluster()
+        for feed in (cluster.placement, cluster.traffic, cluster.identity):
+            feed.refresh()
+        health = cluster.health.read()
+        placement = cluster.placement.read(0.1).value
+        traffic = cluster.traffic.read(0.1)
+        window = self._query.text("window")
+        window = window if window in WINDOWS_S else next(iter(WINDOWS_S))
+        return {
+            "nodes": health.value and nodes_of(health.value, placement),
+            "traffic": traffic,
+            "timeline": traffic.value and timeline_of(traffic.value.availability(WINDOWS_S[window])),
+            "window": window,
+            "windows": WINDOWS_S,
+        }
+
+    # Latency.
+
+    def latency(self) -> Response:
+        area = latency.Area(*map(self._query.number, ("from", "to", "min", "max")))
+        filters = {name: self._query.text(name) for name in latency.FILTERS}
+        feed = self._sources.traces
+        reading = feed.read(0)
+        # The traces stay as they are while the user explores them, and cost the nodes nothing meanwhile.
+        is_old = time.time() - reading.at_s > TRACES_FRESH_S and self._sources.cluster and not self._query
+        if not self._is_poll and (reading.value is None or is_old or "refresh" in self._query):
+            feed.refresh()
+        reading = feed.read()
+        analysis = None
+        if (traces := reading.value) and not reading.is_loading:
+            with traces.mutex:
+                analysis = latency.analyse(traces.store, filters, area, latency.LISTED_MAX)
+        poll_s = 0.3 if reading.is_loading else 0
+        return self._page("latency", reading=reading, analysis=analysis, filters=filters, poll_s=poll_s)
+
+    def trace(self) -> Response:
+        trace_id = self._query.text("id")
+        if trace_id.count("-") == 3:  # This is a W3C traceparent.
+            trace_id = trace_id.split("-")[1]
+        feed = self._sources.traces
+        for may_refresh in (not self._is_poll, False):
+            reading = feed.read()
+            if reading.is_loading:
+                return self._page("trace", view=None, poll_s=0.3)
+            failure = reading.error or not_found("no traces have been read yet")
+            if traces := reading.value:
+                try:
+                    with traces.mutex:
+                        view = latency.trace_view(traces.store, trace_id, self._query.text("span"))
+                    return self._page("trace", view=view)
+                except CliError as error:
+                    failure = traces.failure or error
+            if not may_refresh:
+                break
+            feed.refresh()  # The request may have been made after the traces were read.
+        if failure.code is ExitCode.NOT_FOUND:
+            hint = "nodes keep only their latest traces; pass their trace files to kvctl ui to see older ones"
+            raise not_found(failure.message, hint)
+        raise failure
+
+    # Keys.
+
+    def _has_leaders(self) -> bool:
+        reading = self._sources.require_cluster().health.read()
+        return reading.value is None or not reading.value.health.leaderless
+
+    def keys(self) -> Response:
+        cluster = self._sources.require_cluster()
+        prefix = self._query["prefix"]
+        start = self._query["start"]
+        values: dict[str, Any] = {"prefix": prefix, "start": start, "poll_s": 2}
+        try:
+            with cluster.client() as client:
+                read = partial(keys.browse, client, prefix, start)
+                listing, is_stale = keys.read_best(read, self._has_leaders())
+        except CliError as error:
+            cluster.identity.read()  # The page offers the prefixes that the user may read.
+            return self._page("keys", listing=None, is_stale=False, error=error, **values)
+        return self._page("keys", listing=listing, is_stale=is_stale, error=None, **values)
+
+    def key(self, status: int = 200, rejected: str | None = None) -> Response:
+        cluster = self._sources.require_cluster()
+        key = self._query["key"]
+        with cluster.client() as client:
+            item, is_stale = keys.read_best(
+                lambda level: client.get(key, consistency=level), self._has_leaders()
+            )
+        history: list[Any] | CliError | None = None
+        if "history" in self._query and (parts := split_key(key)):
+            try:
+                with cluster.admin() as admin:
+                    history = list(
+                        reversed(deque(KeyspaceClient(admin, parts[0]).history(parts[1]), HISTORY_MAX))
+                    )
+            except CliError as error:
+                history = error
+        value = item.value if item else b""
+        text = keys.plain_text(value)
+        is_hex = text is None if rejected is None else self._form.text("encoding") == "hex"
+        draft = value.hex(" ") if text is None else text
+        return self._page(
+            "key",
+            status,
+            key=key,
+            item=item,
+            is_stale=is_stale,
+            has_history=split_key(key) is not None,
+            history=history,
+            is_editable=len(value) <= keys.SHOWN_SIZE_BYTES_MAX,
+            is_hex=is_hex,
+            draft=draft if rejected is None else rejected,
+            is_conflict=status == 409,
+            poll_s=2 if history is None else 0,  # Reading a history scans the keyspace's changes.
+        )
+
+    def save_key(self) -> Response:
+        key = self._query["key"]
+        # A browser sends every line break as CR LF. Values that contain a CR are edited as hex.
+        value = self._form["value"].replace(b"\r\n", b"\n")
+        text = value.decode(errors="replace")
+        if self._form.text("encoding") == "hex":
+            value = Encoding.HEX.decode(text, "the value")
+        with self._sources.require_cluster().client() as client:
+            try:
+                client.put(key, value, if_revision=self._form.revision())
+            except CompareFailed:
+                return self.key(409, text)
+        return RedirectResponse(url("key", key=key), 303)
+
+    def confirm_delete(self) -> Response:
+        prefix = self._prefix_to_delete()
+        with self._sources.require_cluster().client() as client:
+            count = client.count(prefix=prefix, timeout=COUNT_TIMEOUT_S)
+            first = client.range_page(prefix=prefix, limit=5, keys_only=True).items
+        return self._page("delete", prefix=prefix, count=count, first=first, deleted=None)
+
+    def delete(self) -> Response:
+        with self._sources.require_cluster().client() as client:
+            if key := self._query["key"]:
+                try:
+                    client.delete(key, if_revision=self._form.revision())
+                except CompareFailed:
+                    self._url = url("key", key=key)
+                    return self.key(409)
+                return RedirectResponse(url("key", key=key), 303)
+            prefix = self._prefix_to_delete()
+            return self._page("delete", prefix=prefix, deleted=client.delete_prefix(prefix))
+
+    def _prefix_to_delete(self) -> bytes:
+        if not self._query["prefix"]:
+            raise usage("an empty prefix matches every key", "choose a prefix on the Keys page")
+        return self._query["prefix"]
+
+    # Playground.
+
+    def _controls(self) -> Controls:
+        if self._sources.controls is None:
+            raise not_found(
+                "these controls exist only for a playground that the console may change",
+                "start one with kvctl cluster up, and run kvctl ui again",
+            )
+        return self._sources.controls
+
+    def playground(self) -> Response:
+        controls = self._controls()
+        facts = {"delay_ms": DELAY_MS, "fault_s": FAULT_S, "hot_key": HOT_KEY}
+        views = self._cluster_views()
+        return self._page(
+            "playground", poll_s=1, loads=controls.loads, processes=controls.nodes(), **facts, **views
+        )
+
+    def control(self) -> Response:
+        self._controls().perform(self._form.text("action"), self._form.text("target"))
+        return RedirectResponse("playground", 303)
+
+
+ROUTES: tuple[tuple[str, str, str, Callable[[Visit], Response]], ...] = (
+    ("GET", "/", "", Visit.home),
+    ("GET", "/status", "", Visit.status),
+    ("GET", "/overview", "overview", Visit.overview),
+    ("GET", "/latency", "latency", Visit.latency),
+    ("GET", "/trace", "latency", Visit.trace),
+    ("GET", "/keys", "keys", Visit.keys),
+    ("GET", "/key", "keys", Visit.key),
+    ("POST", "/key", "keys", Visit.save_key),
+    ("GET", "/delete", "keys", Visit.confirm_delete),
+    ("POST", "/delete", "keys", Visit.delete),
+    ("GET", "/playground", "playground", Visit.playground),
+    ("POST", "/playground", "playground", Visit.control),
+)
+"""The method, the path, the section of the navigation and the view of each URL."""
+
+
+def create_app(sources: Sources) -> Starlette:
+    """Return the pages as an ASGI application. It must be served only behind a `Guard`."""
+
+    def endpoint(section: str, view: Callable[[Visit], Response]) -> Callable[[Request], Awaitable[Response]]:
+        async def respond(request: Request) -> Response:
+            form = b""
+            async for chunk in request.stream():
+                form += chunk
+                if len(form) > FORM_SIZE_BYTES_MAX:
+                    return PlainTextResponse("The value is too large for the console. Use kvctl put.\n", 413)
+            return await run_in_threadpool(Visit(sources, section, request, form).respond, view)
+
+        return respond
+
+    return Starlette(
+        routes=[
+            *(
+                Route(path, endpoint(section, view), methods=[method])
+                for method, path, section, view in ROUTES
+            ),
+            Route("/static/palette.css", Response(palette.css(), media_type="text/css")),
+            Mount("/static", StaticFiles(packages=[("kvctl.console", "static")])),
+        ]
+    )

@@ -1,0 +1,103 @@
+"""Sets up the templates, which the console and the saved report share.
+
+Invariant: every string that a template prints is escaped, and has its control characters made visible. Keys,
+values, names and span attributes are untrusted, and a bidirectional override could disguise them.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from typing import Any
+from urllib.parse import urlencode
+
+from jinja2 import Environment, PackageLoader, StrictUndefined
+from markupsafe import Markup
+
+from kvcommon.histogram import summarize
+from kvctl.availability.outcomes import client_operations, is_unanswered
+from kvctl.cli.errors import printable
+from kvctl.cli.format import HLC_COUNTER_BITS, count_text, duration_text, numbers_text, size_text, time_text
+from kvctl.cli.format_status import used_text
+from kvctl.cli.output import Encoding
+from kvctl.console import keys, palette
+from kvctl.console.latency import on_critical_path
+from kvctl.console.timeline import CAUSES, time_axis
+from kvctl.report.format import count, duration_ms_text, moment_text, percent_text, tick_duration, tick_time
+from kvctl.report.scales import round_up
+from kvctl.traces.format import describe_wait, format_duration
+from kvctl.traces.tables import span_details
+
+
+def url(page: str, parameters: Mapping[str, Any] | None = None, /, **more: Any) -> str:
+    """Return the relative URL of a page. Parameters that are None or empty are left out."""
+    given = {
+        name: value for name, value in {**(parameters or {}), **more}.items() if value not in (None, "", b"")
+    }
+    return f"{page}?{urlencode(given, safe='/')}" if given else page
+
+
+def _finalize(value: object) -> object:
+    if isinstance(value, bytes):
+        return Encoding.TEXT.encode(value)
+    if isinstance(value, float):
+        return round(value, 2)
+    if isinstance(value, str) and not isinstance(value, Markup):
+        return printable(value, keep="\n\t").encode(errors="backslashreplace").decode()
+    return value
+
+
+def _rate(per_s: float) -> str:
+    return f"{per_s:,.0f}" if per_s >= 10 or not per_s else f"{per_s:.1f}"
+
+
+TEMPLATES = Environment(
+    loader=PackageLoader("kvctl.console"),
+    autoescape=True,
+    auto_reload=False,
+    finalize=_finalize,
+    undefined=StrictUndefined,
+    trim_blocks=True,
+    lstrip_blocks=True,
+)
+TEMPLATES.filters |= {
+    "age": lambda unix_s: duration_text(max(0, time.time() - unix_s)),
+    "clock": lambda unix_ms: tick_time(int(unix_ms), 1000),
+    "counted": count_text,
+    "hlc_ms": lambda hlc: hlc >> HLC_COUNTER_BITS,
+    "iso": time_text,
+    "moment": moment_text,
+    "ms": duration_ms_text,
+    "ns": format_duration,
+    "number": count,
+    "numbers": numbers_text,
+    "percent": percent_text,
+    "preview": keys.preview,
+    "rate": _rate,
+    "seconds": duration_text,
+    "size": size_text,
+    "stage_class": palette.stage_class,
+    "tick": tick_duration,
+}
+TEMPLATES.globals |= {
+    "CAUSES": CAUSES,
+    "STAGES": palette.STAGES,
+    "breadcrumbs": keys.breadcrumbs,
+    "client_operations": client_operations,
+    "describe_wait": describe_wait,
+    "is_unanswered": is_unanswered,
+    "now": time.time,
+    "on_critical_path": on_critical_path,
+    "round_up": round_up,
+    "shown": keys.shown,
+    "span_details": span_details,
+    "summarize": summarize,
+    "time_axis": time_axis,
+    "url": url,
+    "used_text": used_text,
+}
+
+
+def render(template: str, **values: Any) -> str:
+    """Render a template of the directory `templates`."""
+    return TEMPLATES.get_template(f"{template}.html").render(values)

@@ -1,0 +1,153 @@
+"""The console's connections to the cluster, and the feeds that all pages and tabs share."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+from typing import TypeVar
+
+from kvapi.v1 import access_pb2, access_pb2_grpc
+from kvclient import Client, KvError
+from kvctl.cli.errors import CliError, successes, usage
+from kvctl.cli.options import Context
+from kvctl.console.feed import Feed
+from kvctl.console.latency import Traces
+from kvctl.console.playground import Controls
+from kvctl.console.traffic import TrafficMeter
+from kvctl.health import Examination, examine
+from kvctl.remote.admin import Admin
+from kvctl.remote.store import failure_of, open_client
+from kvctl.traces.latency import Snapshot, read_latency
+from kvctl.traces.read import ReadStatus, read_files, read_live
+from kvctl.traces.store import TraceStore
+
+Value = TypeVar("Value")
+
+HEALTH_INTERVAL_S = 0.5
+INTERVAL_S = 2.0
+IDENTITY_INTERVAL_S = 10.0
+TRACES_TIMEOUT_FACTOR = 3
+"""A node needs longer to encode its spans than to answer the other queries."""
+
+
+class Cluster:
+    """The feeds and the SDK client of one cluster. Nothing is fetched until a page asks for it."""
+
+    def __init__(self, context: Context) -> None:
+        self.context = context
+        self._given = context.endpoints
+        self._responding: dict[str, str] = {}
+        """The address of each member that responded to the last health check."""
+        self._resources = ExitStack()
+        self._client_mutex = threading.Lock()
+        self._client: Client | None = None
+        self.health = self._feed(self._examine, HEALTH_INTERVAL_S)
+        self.placement = self._feed(Admin.nodes, INTERVAL_S)
+        self.traffic = self._feed(TrafficMeter().sample, INTERVAL_S)
+        self.identity = self._feed(_identity, IDENTITY_INTERVAL_S)
+
+    @property
+    def endpoints(self) -> list[str]:
+        """The addresses to try. Those that responded come first, so that a paused node delays nothing."""
+        return list(dict.fromkeys([*self._responding.values(), *self._given]))
+
+    def admin(self) -> Admin:
+        """Return a new admin client, to be used as a context manager."""
+        return Admin(self.endpoints, self.context.timeout_s)
+
+    @contextmanager
+    def client(self) -> Iterator[Client]:
+        """Yield the shared SDK client, and convert its errors to `CliError`."""
+        with self._client_mutex:
+            if self._client is None:
+                self._client = self._resources.enter_context(open_client(self.context))
+        try:
+            yield self._client
+        except KvError as error:
+            raise failure_of(error, self.context) from None
+
+    def close(self) -> None:
+        self._resources.close()
+
+    def _feed(self, fetch: Callable[[Admin], Value], interval_s: float) -> Feed[Value]:
+        admin = self._resources.enter_context(self.admin())  # An admin client serves only one thread.
+
+        def fetch_again() -> Value:
+            admin.endpoints = self.endpoints
+            admin.restart_timeout()
+            return fetch(admin)
+
+        return self._resources.enter_context(closing(Feed(fetch_again, interval_s)))
+
+    def _examine(self, admin: Admin) -> Examination:
+        topology = admin.topology()
+        admin.restart_timeout()
+        found = examine(admin, topology, self._responding)
+        statuses = successes(found.statuses)
+        self._responding = {
+            member.name: member.address for member in topology.members if member.name in statuses
+        }
+        return found
+
+
+def _identity(admin: Admin) -> access_pb2.WhoAmIResponse:
+    request = access_pb2.WhoAmIRequest()
+
+    def call(stub: object, timeout_s: float) -> access_pb2.WhoAmIResponse:
+        assert isinstance(stub, access_pb2_grpc.AccessStub)
+        response: access_pb2.WhoAmIResponse = stub.WhoAmI(request, timeout=timeout_s)
+        return response
+
+    return admin.any(call, access_pb2_grpc.AccessStub)[1]
+
+
+class Sources:
+    """Everything that the console shows: a cluster, trace files, or both."""
+
+    def __init__(self, context: Context | None, files: Sequence[Path], *, may_write: bool) -> None:
+        """Read `files` now, so that a wrong name is an error of the command. Raise `CliError` or OSError."""
+        self.may_write = may_write
+        self.cluster = Cluster(context) if context else None
+        self.controls = Controls(context) if context and context.playground and may_write else None
+        self._files = files
+        self._first = self._read_traces(None) if files else None
+        self.traces = Feed(self._next_traces, None)
+
+    def require_cluster(self) -> Cluster:
+        """Return the cluster, or raise `CliError` if the console shows only trace files."""
+        if self.cluster is None:
+            raise usage(
+                "this page needs a cluster, but the console shows only trace files",
+                "run kvctl ui without files, or add --endpoints",
+            )
+        return self.cluster
+
+    def close(self) -> None:
+        for resource in (self.controls, self.traces, self.cluster):
+            if resource is not None:
+                resource.close()
+
+    def _next_traces(self) -> Traces:
+        first = self._first
+        self._first = None
+        return first if first and self.cluster is None else self._read_traces(self.cluster)
+
+    def _read_traces(self, cluster: Cluster | None) -> Traces:
+        store = TraceStore()  # A page may still use the previous store, so the garbage collector closes it.
+        reading = ReadStatus()
+        store.add(read_files(self._files, reading))
+        histograms = Snapshot()
+        denial = None
+        if cluster is not None:
+            with Admin(cluster.endpoints, cluster.context.timeout_s * TRACES_TIMEOUT_FACTOR) as admin:
+                try:
+                    store.add(read_live(admin, reading))
+                except CliError as error:
+                    if not error.is_denial and not self._files:
+                        raise
+                    denial = error
+            with cluster.admin() as admin, suppress(CliError):  # The traces then provide the percentiles.
+                histograms = read_latency(admin)
+        return Traces(store, reading, histograms, denial)

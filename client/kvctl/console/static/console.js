@@ -1,0 +1,181 @@
+// The console's behaviour in the browser: live updates, charts, selection in the heat map, and shortcuts.
+// The server renders all text. This script never turns data into markup.
+"use strict";
+
+const byId = (id) => document.getElementById(id);
+
+// ---- Live updates ----
+
+Object.assign(Idiomorph.defaults.callbacks, {
+  beforeAttributeUpdated: (name) => name !== "open",
+  beforeNodeMorphed(old, fresh) {
+    if (!old.id || old.id !== fresh.id) return true;
+    if (old.dataset.chart) old.dataset.chart = fresh.dataset.chart;
+    return !old.dataset.chart && !("keep" in old.dataset);
+  },
+});
+
+document.addEventListener("htmx:beforeRequest", (event) => {
+  const isFinal = event.target.id === "main" && !("live" in byId("page").dataset);
+  if (document.hidden || isFinal || !byId("paused").hidden) event.preventDefault();
+});
+document.addEventListener("htmx:beforeSwap", (event) => (byId("offline").hidden = !event.detail.isError));
+for (const name of ["htmx:sendError", "htmx:timeout"]) {
+  document.addEventListener(name, () => (byId("offline").hidden = false));
+}
+document.addEventListener("htmx:afterSettle", (event) => event.target.id !== "status" && drawCharts());
+
+byId("pause").addEventListener("click", (event) => {
+  byId("paused").hidden = !byId("paused").hidden;
+  event.target.setAttribute("aria-pressed", !byId("paused").hidden);
+});
+
+// Reloading a page that was opened with "Refresh", or sharing its URL, should not discard its traces.
+if (new URLSearchParams(location.search).has("refresh")) {
+  history.replaceState(null, "", location.href.replace("refresh=1", "keep=1"));
+}
+
+// ---- Charts ----
+
+const charts = new Map();
+const CHART_HEIGHT = 132;
+const SPAN_S_MIN = 60;
+
+/** Resolve a colour of the style sheet. A canvas does not understand var() and light-dark(). */
+function colour(name) {
+  const probe = document.body.appendChild(document.createElement("i"));
+  probe.style.color = `var(--${name})`;
+  const resolved = getComputedStyle(probe).color;
+  probe.remove();
+  return resolved;
+}
+
+function createChart(element, { labels, unit }) {
+  const axis = { stroke: colour("muted"), font: "11px system-ui, sans-serif", ticks: { show: false } };
+  const clock = (seconds) => new Date(seconds * 1000).toISOString().slice(11, 19);
+  const strokes = [colour(labels[0] === "errors" ? "bad" : "accent"), colour("muted")];
+  const number = (value) => value.toLocaleString("en", { maximumSignificantDigits: 3 });
+  const options = {
+    width: element.clientWidth,
+    height: CHART_HEIGHT,
+    padding: [8, 22, 0, 0],
+    cursor: { drag: { x: false }, y: false, sync: { key: "traffic" } },
+    scales: {
+      x: { range: (_, first, last) => [Math.min(first ?? Infinity, (last ??= Date.now() / 1000) - SPAN_S_MIN), last] },
+      y: { range: (_, __, highest) => [0, Math.max(1, (highest ?? 0) * 1.15)] },
+    },
+    axes: [
+      { ...axis, size: 24, space: 80, grid: { show: false }, values: (_, ticks) => ticks.map(clock) },
+      { ...axis, size: 46, space: 28, grid: { stroke: colour("line"), width: 1 } },
+    ],
+    series: [
+      { label: "time", value: (_, seconds) => (seconds == null ? "" : clock(seconds)) },
+      ...labels.map((label, position) => ({
+        label,
+        stroke: strokes[position],
+        fill: position ? undefined : strokes[0].replace("rgb", "rgba").replace(")", ", 0.1)"),
+        width: position ? 1 : 2,
+        points: { show: false },
+        value: (_, value) => (value == null ? "" : number(value) + unit),
+      })),
+    ],
+  };
+  return new uPlot(options, [[], ...labels.map(() => [])], element);
+}
+
+function drawCharts({ again = false } = {}) {
+  for (const [element, chart] of charts) {
+    if (again || !element.isConnected) {
+      chart.destroy();
+      charts.delete(element);
+    }
+  }
+  for (const element of document.querySelectorAll("[data-chart]")) {
+    const content = JSON.parse(element.dataset.chart);
+    if (!charts.has(element)) charts.set(element, createChart(element, content));
+    charts.get(element).setData([content.x, ...content.y]);
+  }
+}
+
+drawCharts();
+addEventListener("resize", () => drawCharts({ again: true }));
+matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => drawCharts({ again: true }));
+
+byId("theme").addEventListener("click", () => {
+  const root = document.documentElement;
+  const isDark = root.dataset.theme ? root.dataset.theme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
+  root.dataset.theme = isDark ? "light" : "dark";
+  localStorage.setItem("kvctl-theme", root.dataset.theme);
+  drawCharts({ again: true });
+});
+
+// ---- Selection in the heat map ----
+
+let anchor = null; // The corners of the selection, as [column, row].
+let corner = null;
+let isDragging = false;
+
+function grid() {
+  const { times, durations } = byId("heat-map").dataset;
+  const edges = [JSON.parse(times), JSON.parse(durations)];
+  return { edges, sizes: edges.map((list) => list.length - 1) };
+}
+
+/** Return the first and the last edge of the selection on one axis. */
+const extent = (axis) => [Math.min(anchor[axis], corner[axis]), Math.max(anchor[axis], corner[axis]) + 1];
+
+function moveCorner(cell, extend) {
+  const { sizes } = grid();
+  corner = cell.map((position, axis) => Math.max(0, Math.min(sizes[axis] - 1, position)));
+  if (!extend || !anchor) anchor = corner;
+  [["x", "width"], ["y", "height"]].forEach(([start, length], axis) => {
+    const [first, last] = extent(axis);
+    byId("selection").setAttribute(start, `${(100 * first) / sizes[axis]}%`);
+    byId("selection").setAttribute(length, `${(100 * (last - first)) / sizes[axis]}%`);
+  });
+}
+
+function cellAt(event) {
+  const box = byId("heat-map").getBoundingClientRect();
+  const shares = [(event.clientX - box.left) / box.width, (event.clientY - box.top) / box.height];
+  return grid().sizes.map((size, axis) => Math.floor(shares[axis] * size));
+}
+
+function openSelection() {
+  const [[from, to], [max, min]] = grid().edges.map((edges, axis) => extent(axis).map((edge) => edges[edge]));
+  const target = new URL(byId("heat-map").dataset.url, location.href);
+  const area = { from, to, min: Number(min.toPrecision(6)), max: Number(max.toPrecision(6)) };
+  for (const [name, value] of Object.entries(area)) target.searchParams.set(name, value);
+  location.assign(target);
+}
+
+document.addEventListener("pointerdown", (event) => {
+  isDragging = event.button === 0 && Boolean(event.target.closest("#heat-map"));
+  if (isDragging) moveCorner(cellAt(event), false);
+});
+document.addEventListener("pointermove", (event) => isDragging && moveCorner(cellAt(event), true));
+document.addEventListener("pointercancel", () => (isDragging = false));
+document.addEventListener("pointerup", () => {
+  if (isDragging) openSelection();
+  isDragging = false;
+});
+
+// ---- Keyboard ----
+
+const STEPS = { ArrowLeft: [-1, 0], ArrowRight: [1, 0], ArrowUp: [0, -1], ArrowDown: [0, 1] };
+
+document.addEventListener("keydown", (event) => {
+  if (event.ctrlKey || event.metaKey || event.altKey || event.target.matches("input, textarea, select")) return;
+  const shortcut = document.querySelector(`[aria-keyshortcuts="${CSS.escape(event.key)}"]`);
+  if (event.target.id === "heat-map" && event.key in STEPS) {
+    moveCorner((corner ?? [0, 0]).map((position, axis) => position + STEPS[event.key][axis]), event.shiftKey);
+  } else if (event.target.id === "heat-map" && event.key === "Enter" && corner) {
+    openSelection();
+  } else if (shortcut) {
+    shortcut.matches("input") ? shortcut.select() : shortcut.click();
+    shortcut.focus();
+  } else {
+    return;
+  }
+  event.preventDefault();
+});

@@ -1,0 +1,262 @@
+"""Decides whether a cluster is healthy, for `kvctl health`, the console and the report."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from kvcommon.member_names import node_of
+from kvctl.cli.errors import NO_ANSWER, CliError, ExitCode, successes
+from kvctl.cli.format import enum_name, numbers_text
+from kvctl.cli.format_status import degraded_text, used_text
+
+if TYPE_CHECKING:
+    from kvapi.v1 import cluster_pb2
+    from kvctl.remote.admin import Admin
+
+LAG_ENTRIES_MAX = 1_000
+"""The lag in entries up to which a follower counts as caught up. Under load, some lag is normal."""
+FAULT_TOLERANT_REPLICAS_MIN = 3
+"""The number of replicas that a shard needs to stay available while one is stopped."""
+POLL_INTERVAL_S = 0.2
+HEARD_WAIT_S = 1.0
+"""The longest wait for evidence that a node which kvctl cannot reach still responds to its peers."""
+NOT_FROM_HERE = "unreachable from here"
+
+
+class Health(NamedTuple):
+    """The result of a health check."""
+
+    nodes: list[dict[str, Any]]
+    """One row per node, with the keys name, address, state, leads, shards and lag.
+
+    `lag` is the node's largest replication lag in entries, as reported by the leaders. A node that did not
+    respond has an empty `state`, and a `failure` key with the reason.
+    """
+    problems: list[str]
+    """The problems that were found. The cluster is healthy if there are none."""
+    can_spare_a_node: bool = False
+    """True if every shard has enough replicas to keep a majority while one node is stopped."""
+    warnings: Sequence[str] = ()
+    """Findings that need attention but do not endanger a rolling restart."""
+    leaderless: Sequence[int] = ()
+    """The shards that have no leader."""
+
+    @property
+    def is_confirmed(self) -> bool:
+        """True if every node has been checked, and there are no problems."""
+        return not self.problems and not any(node.get("failure") for node in self.nodes)
+
+    @property
+    def verdict(self) -> str:
+        """What a cluster without problems can tolerate, as a phrase that starts with "healthy"."""
+        if not self.is_confirmed:
+            return "healthy, as far as can be checked from here"
+        if self.can_spare_a_node:
+            return "healthy: one node may be stopped without an outage"
+        return (
+            f"healthy, but a shard has fewer than {FAULT_TOLERANT_REPLICAS_MIN} replicas and is unavailable "
+            "while one of them is stopped"
+        )
+
+
+class Examination(NamedTuple):
+    """A health check together with the responses on which it is based."""
+
+    topology: cluster_pb2.TopologyResponse
+    statuses: Mapping[str, cluster_pb2.StatusResponse | CliError]
+    health: Health
+
+
+def examine(
+    admin: Admin, topology: cluster_pb2.TopologyResponse, just_responded: Collection[str] = ()
+) -> Examination:
+    """Fetch and evaluate the status of every member of `topology`.
+
+    If a member does not respond, its peers are asked whether they still hear from it, which takes up to
+    `HEARD_WAIT_S`. A caller that polls skips this wait for the members that `just_responded` to it.
+    """
+    by_name = {member.name: response for member, response in admin.statuses(topology.members).items()}
+    silent = [
+        name
+        for name, response in by_name.items()
+        if isinstance(response, CliError)
+        and response.label == NO_ANSWER
+        and response.reason != "NOT_A_MEMBER"
+    ]
+    in_doubt = [name for name in silent if name not in just_responded]
+    heard: dict[str, cluster_pb2.Member] = {}
+    if in_doubt and len(silent) < len(by_name):
+        admin.restart_timeout()
+        with suppress(CliError):
+            heard = _heard_by_peers(admin, in_doubt)
+    return Examination(topology, by_name, evaluate_health(topology, by_name, heard))
+
+
+def _heard_by_peers(admin: Admin, names: Sequence[str]) -> dict[str, cluster_pb2.Member]:
+    """Return those of the members that another node hears from now on.
+
+    An earlier heartbeat proves nothing, because the member may have stopped just before kvctl called it.
+    """
+    from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE
+
+    began = time.monotonic()
+    while True:
+        waited_ms = (time.monotonic() - began) * 1000
+        members = [member for member in admin.members()[1].members if member.name in names]
+        active = [member for member in members if member.state == NODE_STATE_ACTIVE and member.incarnation]
+        heard = {member.name: member for member in active if 0 < member.last_heard_ms < waited_ms}
+        if len(heard) == len(active) or waited_ms > HEARD_WAIT_S * 1000:
+            return heard
+        time.sleep(POLL_INTERVAL_S)
+
+
+def _check_identity(
+    name: str, response: cluster_pb2.StatusResponse | CliError
+) -> cluster_pb2.StatusResponse | CliError:
+    """Return the response if it came from the member `name`, or an error if another node has its address."""
+    if isinstance(response, CliError) or response.node.name in ("", name):
+        return response
+    if node_of(response.node.name) != node_of(name):
+        message = f"its address in the cluster map belongs to {response.node.name}; see kvctl node list"
+    else:
+        message = f"the node is lost, and {response.node.name} is replacing it; see kvctl node list"
+    return CliError(ExitCode.UNAVAILABLE, "NOT_A_MEMBER", message)
+
+
+def _address_problems(
+    topology: cluster_pb2.TopologyResponse, responses: Mapping[str, cluster_pb2.StatusResponse | CliError]
+) -> list[str]:
+    """Describe the members whose address in the map is outdated, or that their peers cannot reach."""
+    problems = [
+        f"{member.name} advertises {member.advertised_address}, but the cluster map has {member.address}: "
+        "the map is updated once a peer reaches the new address and shard 0 has a leader"
+        for member in topology.members
+        if member.advertised_address
+    ]
+    callers: dict[tuple[str, str], list[str]] = {}
+    for name, status in successes(responses).items():
+        for peer in sorted(status.unreachable_peers.items()):
+            callers.setdefault(peer, []).append(name)
+    for (name, address), names in callers.items():
+        problems.append(
+            f"{name} is running, but {', '.join(names)} cannot reach it at {address}: "
+            "check its firewall, port mapping and node.advertise"
+        )
+    links = {
+        (min(name, peer), max(name, peer))
+        for name, status in successes(responses).items()
+        for peer in status.broken_links
+        if peer not in status.unreachable_peers
+    }
+    problems.extend(
+        f"the link between {one} and {other} is broken, so both avoid leading: "
+        "check the firewalls and routes between them"
+        for one, other in sorted(links)
+    )
+    return problems
+
+
+def evaluate_health(
+    topology: cluster_pb2.TopologyResponse,
+    responses: Mapping[str, cluster_pb2.StatusResponse | CliError],
+    heard: Mapping[str, cluster_pb2.Member] | None = None,
+) -> Health:
+    """Evaluate the cluster's health from each node's status and each leader's report of follower lag.
+
+    `heard` has the members that did not respond to kvctl but do to their peers, as behind a port-forward.
+    """
+    from kvapi.v1 import kv_pb2, message_pb2
+
+    heard = heard or {}
+    addresses = {member.name: member.address for member in topology.members}
+    responses = {name: _check_identity(name, response) for name, response in responses.items()}
+    leaders: dict[int, tuple[int, str, Mapping[str, int]]] = {}
+    for name, status in successes(responses).items():
+        for shard in status.shards:
+            # A partitioned leader may still claim leadership, so the highest term wins.
+            if shard.role == kv_pb2.ROLE_LEADER and shard.term >= leaders.get(shard.shard, (0, "", {}))[0]:
+                leaders[shard.shard] = (shard.term, name, shard.lag)
+    problems = _address_problems(topology, responses)
+    warnings = list(topology.warnings)
+    if heard:
+        warnings.append(
+            f"{', '.join(heard)} {'is' if len(heard) == 1 else 'are'} {NOT_FROM_HERE}, but ACTIVE according "
+            "to the other nodes; run kvctl where it can reach all advertised addresses to check disks and lag"
+        )
+    for member in (*heard.values(), *(status.node for status in successes(responses).values())):
+        if member.degraded:
+            problems.append(degraded_text(member))
+        elif member.recently_degraded:
+            warnings.append(f"{member.name} was degraded, and leads again once it has stayed well")
+        if member.cordoned:
+            warnings.append(
+                f"{member.name} is cordoned; to let it lead, run kvctl node uncordon {member.name}"
+            )
+    nodes: list[dict[str, Any]] = []
+    for name, response in responses.items():
+        lags = {number: lag[name] for number, (_, _, lag) in leaders.items() if name in lag}
+        row = {"name": name, "address": addresses[name], "state": "", "leads": 0, "shards": 0}
+        nodes.append(row | {"lag": max(lags.values(), default=0)})
+        if isinstance(response, CliError):
+            nodes[-1]["failure"] = NOT_FROM_HERE if name in heard else response.label
+            if name not in heard:
+                problems.append(f"{name}: {response.message}")
+            continue
+        state = enum_name(message_pb2.NodeState, response.node.state)
+        leads = sum(shard.role == kv_pb2.ROLE_LEADER for shard in response.shards)
+        nodes[-1].update(state=state, leads=leads, shards=len(response.shards))
+        # On an idle shard, a partitioned replica has no lag, so also check which leader it follows.
+        wrong_leader = [
+            replica.shard
+            for replica in response.shards
+            if replica.shard in leaders and replica.leader != leaders[replica.shard][1]
+        ]
+        if warning := response.certificate_warning:
+            is_critical = response.certificate_critical or response.certificate_expires_s <= 0
+            (problems if is_critical else warnings).append(f"{name}: {warning}")
+        if response.damaged_shards:
+            problems.append(
+                f"{name} has corrupt rows in shard {numbers_text(response.damaged_shards)}: see its log"
+            )
+        elif response.out_of_space:
+            problems.append(f"{name} is out of disk space and rejects writes")
+        elif response.store_full and state == "RECOVERING":
+            problems.append(
+                f"{name} is full ({used_text(response)} in use) and has not caught up: if this persists, "
+                "give it more space, or replace it with an empty node that has room for the data and one "
+                "more copy of a shard (kvctl node replace)"
+            )
+        elif response.store_full:
+            problems.append(
+                f"{name} is full ({used_text(response)} in use) and rejects new data: delete keys, "
+                "or add space"
+            )
+        elif state != "ACTIVE":
+            problems.append(f"{name} is {state}, not ACTIVE")
+        elif wrong_leader:
+            problems.append(
+                f"{name} does not follow the leader of shard{'s' * (len(wrong_leader) > 1)} "
+                f"{numbers_text(wrong_leader)}"
+            )
+        for number, lag in lags.items():
+            if lag > LAG_ENTRIES_MAX:
+                problems.append(f"{name} is {lag:,} entries behind the leader of shard {number}")
+    statuses = successes(responses).values()
+    if split := next((status.split_restore for status in statuses if status.split_restore), ""):
+        # The responses describe different clusters, so the other findings would be misleading.
+        problems = [split]
+    elif any(status.restoring for status in statuses):
+        problems.append(
+            "the cluster was restored, and accepts writes once all replicas are in place; see kvctl node list"
+        )
+    led = {*leaders, *(placement.shard for placement in topology.shards if placement.leader in heard)}
+    if leaderless := [placement.shard for placement in topology.shards if placement.shard not in led]:
+        problems.append(
+            f"shard{'s' * (len(leaderless) > 1)} {numbers_text(leaderless)} "
+            f"{'have' if len(leaderless) > 1 else 'has'} no leader"
+        )
+    can_spare_a_node = all(len(shard.replicas) >= FAULT_TOLERANT_REPLICAS_MIN for shard in topology.shards)
+    return Health(nodes, problems, can_spare_a_node, warnings, leaderless)
