@@ -349,6 +349,15 @@ LEASES_PAGE_MAX = 256
 EXPIRE_MAX = 256
 """The leases and keys that one log entry expires. This bounds the time to apply the entry."""
 
+ACTIVITY_EVENTS_PER_SECOND_MAX = 128
+"""The events that each of the two samples of `Cluster.Activity` keeps for each of at most 11 seconds.
+
+With the longest keys, the samples take 12 MiB.
+"""
+ACTIVITY_ROWS_MAX = 100
+ACTIVITY_KEYS_SIZE_BYTES_MAX = 16 * 1024
+"""The keys or users that a response lists from each sample, and the size of these keys."""
+
 KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX = 3 * 1024 * 1024
 """The keys and values in the response to a write in a keyspace, which is stored for retries.
 

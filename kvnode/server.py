@@ -25,6 +25,7 @@ from kvapi.v1 import (
     kv_pb2,
 )
 from kvnode.api.access_service import AccessService
+from kvnode.api.activity import ActivityHandler
 from kvnode.api.auth.interceptor import AuthInterceptor
 from kvnode.api.backup_service import BackupService
 from kvnode.api.cluster_service import ClusterService
@@ -166,6 +167,7 @@ def build_cluster_service(node: Node, authenticator: Authenticator, metrics: Met
             telemetry=node.core.telemetry,
             metrics=metrics,
         ),
+        activity=ActivityHandler(loop=env.loop, activity=serving.activity, work_queue=storage.work_queue),
     )
 
 

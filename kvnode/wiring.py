@@ -35,6 +35,7 @@ from kvnode.membership.identity import load_cluster_map, next_incarnation
 from kvnode.membership.replica_manager import ReplicaManager, ReplicaSet
 from kvnode.membership.replica_mover import ReplicaMover
 from kvnode.membership.split_restore import SplitRestoreDetector
+from kvnode.observability.activity import Activity
 from kvnode.observability.background_spans import BackgroundTracer
 from kvnode.observability.rpc import RpcInstrumentation
 from kvnode.observability.telemetry import Telemetry
@@ -449,6 +450,7 @@ class Serving:
     router: Router
     replaced_leaders: ReplacedLeaders
     contention: ContentionQueue
+    activity: Activity
     two_phase: TwoPhaseCommit
     watches: WatchManager
     lessor: Lessor
@@ -479,7 +481,8 @@ def _build_routing(
         core.env.store.corrupt_shards,
     )
     work_queue = storage.work_queue
-    locks = LockWaitQueue(driver.loop, now, proposer.check_serving, push, work_queue)
+    activity = Activity(driver.loop, core.env.rng)
+    locks = LockWaitQueue(driver.loop, now, proposer.check_serving, push, work_queue, activity)
     responses = Responses(me, shard_map, now, driver.time, detector.degradation)
     read_indexes = ReadIndexes(me, replicas, driver, peers.relay, proposer)
     planner = Planner(me, shard_map, replicas, locks, detector.routable, driver.time)
@@ -505,11 +508,12 @@ def _build_routing(
         forwarder=forwarder,
         responses=responses,
         locks=locks,
-        contention=ContentionQueue(driver.loop, proposer.check_serving),
+        contention=ContentionQueue(driver.loop, proposer.check_serving, activity),
         local=local,
         router=Router(me, shard_map, local, planner, forwarder, detector.routable),
         work_queue=work_queue,
         prefetcher=storage.prefetcher,
+        activity=activity,
     )
 
 
@@ -575,6 +579,7 @@ def build_serving(
         router=router,
         replaced_leaders=ReplacedLeaders(peers.relay, core.shard_map, replicas, detector.is_silent),
         contention=services.contention,
+        activity=services.activity,
         two_phase=two_phase,
         watches=watches,
         lessor=lessor,

@@ -92,6 +92,8 @@ SERVER = (
     "kvnode/etcd/watcher.py",
     "kvnode/invariant.py",
     "kvnode/limits.py",
+    "kvnode/observability/activity.py",
+    "kvnode/observability/key_sample.py",
     "kvnode/observability/outcomes.py",
     "kvnode/observability/recorder.py",
     "kvnode/observability/rpc.py",

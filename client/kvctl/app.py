@@ -43,6 +43,7 @@ COMMANDS = {
     **dict.fromkeys(("locate", "liveness", "topology", "transfer-leader", "superseded", "events"), "inspect"),
     "backup": "backup",
     "stats": "stats",
+    "top": "top",
     "health": "health",
     "latency": "latency",
     "report": "report",

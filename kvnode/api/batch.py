@@ -229,6 +229,11 @@ class Batch(Operation):
                 item.operation.cancel()
             item.set_exception(error)
 
+    def store_error(self, number: int, error: KvnodeError) -> None:
+        """Store the error of the operation at position `number`."""
+        self.services.activity.on_error(request_of(self._operations[number])[1], error, self.context.user)
+        self.store(number, encode_error(error))
+
     def store(self, number: int, result: bytes) -> None:
         """Store the serialized `BatchResult` of the operation at position `number`."""
         item = self._running.pop(number, None)
@@ -294,7 +299,7 @@ class _Item:
     def set_exception(self, error: KvnodeError, /) -> None:
         """Store an error."""
         self.batch.instrumentation.finish(self.timeline, error)
-        self.batch.store(self.number, encode_error(error))
+        self.batch.store_error(self.number, error)
 
 
 class _Group(_Item):

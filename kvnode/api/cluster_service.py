@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 import grpc
 
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc, observability_pb2
+from kvnode.api.activity import ActivityHandler
 from kvnode.api.diagnostics import DiagnosticsHandlers
 from kvnode.api.members_admin import MembersAdmin
 from kvnode.api.shard_admin import ShardAdmin
@@ -34,6 +35,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
     members: MembersAdmin
     transactions: TransactionAdmin
     diagnostics: DiagnosticsHandlers
+    activity: ActivityHandler
 
     async def Locate(self, request: cluster_pb2.LocateRequest, context: Any) -> cluster_pb2.LocateResponse:
         """Return the shard, leader and replicas of a key."""
@@ -118,6 +120,12 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
     async def Compact(self, request: cluster_pb2.CompactRequest, context: Any) -> cluster_pb2.CompactResponse:
         """Start a compaction of this node's store."""
         return await self._serve(self.status.compact, request, context)
+
+    async def Activity(
+        self, request: observability_pb2.ActivityRequest, context: Any
+    ) -> observability_pb2.ActivityResponse:
+        """Return the busiest and most contended keys and users that the caller may see."""
+        return await self._serve(self.activity.report, request, context)
 
     async def _serve(
         self,

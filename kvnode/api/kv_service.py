@@ -109,6 +109,8 @@ class KvService:
         if call.hops:
             timeline.hops = call.hops
             timeline.set_attribute("kvnode.hops", call.hops)
+        else:
+            self.services.activity.on_request(request, user)
         now = self.services.driver.time()
         remaining = limits.REQUEST_TIMEOUT_S_DEFAULT if call.deadline is None else call.deadline - now
         if remaining > limits.DEADLINE_S_MAX:
@@ -337,6 +339,8 @@ class _Request:
             claim = admitted.claim
             admitted.claim = None
         self._end(None)
+        if not self._context.hops:
+            self._service.services.activity.on_response(self._request, response, self._context.user)
         self._call.respond(response, trailers_of(self._context.timeline, self._call.headers))
         if claim is not None:
             claim.set(len(response))
@@ -364,6 +368,8 @@ class _Request:
             )
             return
         self._end(error)
+        if not self._context.hops:
+            self._service.services.activity.on_error(self._request, error, self._context.user)
         self._call.fail(error, trailers_of(self._context.timeline, self._call.headers))
 
     def _end(self, error: BaseException | None) -> None:

@@ -22,6 +22,7 @@ from kvnode import limits
 from kvnode.codec.messages import Turn
 from kvnode.concurrency.wait_estimate import estimate_hold_time
 from kvnode.errors import Conflict, NoLeader, Overloaded
+from kvnode.observability.activity import Activity
 from kvnode.observability.stages import ADMISSION, LOCK_WAIT
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.timeouts import wait_for_change
@@ -64,9 +65,12 @@ class _KeyQueue:
 class ContentionQueue:
     """The reservations on keys of the shards that this node leads."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, check_serving: Callable[[], None]) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, check_serving: Callable[[], None], activity: Activity
+    ) -> None:
         self._loop = loop
         self._check_serving = check_serving
+        self._activity = activity
         self._queues: dict[bytes, _KeyQueue] = {}
         self._held: dict[bytes, list[bytes]] = {}
         """The keys that each transaction has reserved."""
@@ -95,9 +99,10 @@ class ContentionQueue:
         transaction = turn.transaction
         if queue is not None and queue.holder != transaction:
             if not turn.wait:
-                raise self._conflict(replica, key)
+                raise self._conflict(replica, key, context)
             context.timeline.enter(LOCK_WAIT)
             context.timeline.wait_for_key(key, len(queue.waiters))
+            self._activity.on_lock_wait(key, context.known_user)
             with context.long_wait:
                 await self._wait(queue, replica, key, turn, context)
             context.timeline.enter(ADMISSION)
@@ -145,11 +150,12 @@ class ContentionQueue:
                 queue.waiters.remove(waiter)
         if queue.holder != waiter.transaction:
             if replica.takes_proposals:
-                raise self._conflict(replica, key)
+                raise self._conflict(replica, key, context)
             raise NoLeader(f"shard {shard}: this node is no longer the leader; try again", shard=shard)
 
-    @staticmethod
-    def _conflict(replica: Replica, key: bytes) -> Conflict:
+    def _conflict(self, replica: Replica, key: bytes, context: RequestContext) -> Conflict:
+        """Count a conflict, and return its error."""
+        self._activity.on_conflict(key, context.known_user)
         return Conflict(
             f"other transactions are queued for key {quote_key(key)}; retry the transaction",
             shard=replica.shard,

@@ -26,6 +26,7 @@ from kvnode import limits
 from kvnode.concurrency.lock_claims import LockClaims, ShardQueue
 from kvnode.concurrency.wait_estimate import estimate_hold_time
 from kvnode.errors import DeadlineExpired, NoLeader, Overloaded
+from kvnode.observability.activity import Activity
 from kvnode.observability.stages import ADMISSION, LOCK_WAIT, REPLY
 from kvnode.protocol.two_phase_commit.lock_queue import Waiter
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks, deletion_of, wounded_by
@@ -56,12 +57,14 @@ class LockWaitQueue:
         check_serving: Callable[[], None],
         push: Callable[[Shard, Txn], None],
         work_queue: WorkQueue,
+        activity: Activity,
     ) -> None:
         """Create the queues. `check_serving` must raise an error if the node is stopping."""
         self._loop = loop
         self._clock = clock
         self._check_serving = check_serving
         self._work_queue = work_queue
+        self._activity = activity
         self.claims = LockClaims(work_queue)
         self.queues = self.claims.queues
         self.mean_hold_time: Seconds = 0.0
@@ -149,6 +152,9 @@ class LockWaitQueue:
         keys = (*wanted.writes, *wanted.reads)
         hot_key = next((key for key in keys if shard_queue.conflicts(Locks(writes=(key,)), me)), b"")
         context.timeline.wait_for_key(hot_key, len(shard_queue.queue))
+        # Without a contended key, one of the ranges is locked.
+        ranges = wanted.ranges[0] if len(wanted.ranges) == 1 else Interval(b"", None)
+        self._activity.on_lock_wait(hot_key or ranges, context.known_user)
         while True:
             if me is not None and replica.machine.transactions.outcome_of(me) is not None:
                 return
@@ -186,6 +192,7 @@ class LockWaitQueue:
         if not blocking:
             return
         context.timeline.enter(LOCK_WAIT)
+        self._activity.on_lock_wait(keys, context.known_user)
         while blocking:
             if self._loop.time() >= context.deadline:
                 raise DeadlineExpired(self._timeout_message(replica, blocking))

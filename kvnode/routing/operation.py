@@ -37,6 +37,7 @@ from kvnode.errors import (
     OutcomeUnknown,
 )
 from kvnode.invariant import InvariantViolated
+from kvnode.observability.activity import Activity
 from kvnode.observability.stages import ADMISSION, DISK_READ, LEADER_WAIT, READ_INDEX, REPLY
 from kvnode.protocol.eventual.write import Ttl
 from kvnode.routing.forwarder import Forwarder
@@ -96,6 +97,7 @@ class Services:
         router: Router,
         work_queue: WorkQueue,
         prefetcher: Prefetcher,
+        activity: Activity,
     ) -> None:
         self.driver = driver
         self.deadlines = deadlines
@@ -111,6 +113,7 @@ class Services:
         self.router = router
         self.work_queue = work_queue
         self.prefetcher = prefetcher
+        self.activity = activity
 
 
 class Operation(Expiring):

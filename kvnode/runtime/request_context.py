@@ -117,6 +117,11 @@ class RequestContext:
         return context
 
     @property
+    def known_user(self) -> str | None:
+        """`user` if the client has called this node, and None if only another node knows the client."""
+        return None if self.hops else self.user
+
+    @property
     def may_forward(self) -> bool:
         """True if the request may be forwarded again."""
         return self.hops < HOPS_MAX

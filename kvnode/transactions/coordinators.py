@@ -359,6 +359,8 @@ class Coordinate(Operation):
             return
         self._owner.start_above = max(self._owner.start_above, outcome.horizon + 1)
         self._aborts += 1
+        if outcome.is_conflict:
+            self.services.activity.on_abort(self._request, self.context.known_user)
         backoff = min(BACKOFF_MAX, BACKOFF_MIN * (1 << min(self._aborts, 6))) * self._owner.rng.uniform(
             0.5, 1.0
         )

@@ -104,7 +104,7 @@ def test_queue_over_its_limit_is_detected(
     replica = sim.node.replicas[0]
     replica.proposals.by_index.update({index: SimpleNamespace(token=object()) for index in range(waiting)})
     replica.proposals.by_index[99] = SimpleNamespace(token=None)
-    locks = LockWaitQueue(None, lambda: 0, lambda: None, lambda shard, txn: None, None)  # type: ignore[arg-type]
+    locks = LockWaitQueue(None, lambda: 0, lambda: None, lambda shard, txn: None, None, None)  # type: ignore[arg-type]
     node: Any = SimpleNamespace(serving=SimpleNamespace(local=SimpleNamespace(locks=locks)))
     LimitInvariants(world).check(sim, 0, replica_queues(node, replica))  # type: ignore[arg-type]
     assert (world.rules == []) == passes

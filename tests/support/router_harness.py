@@ -25,6 +25,7 @@ from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.config.settings import Storage
 from kvnode.errors import KvnodeError
 from kvnode.grpc_status import to_operation_error
+from kvnode.observability.activity import Activity
 from kvnode.observability.rpc import RpcInstrumentation
 from kvnode.observability.telemetry import Telemetry
 from kvnode.observability.wal_timings import WalTimings
@@ -239,7 +240,10 @@ class RouterHarness:
     def _services(self, proposer: Proposer) -> Services:
         driver = self.driver
         work_queue = WorkQueue(self.loop, WorkMeter(), driver.fatal)
-        locks = LockWaitQueue(self.loop, self._clock, proposer.check_serving, self._push, work_queue)
+        activity = Activity(self.loop, random.Random(0))
+        locks = LockWaitQueue(
+            self.loop, self._clock, proposer.check_serving, self._push, work_queue, activity
+        )
         responses = Responses("1", self.map, self._clock, driver.time, Degradation("1", (), {}))
         read_indexes = ReadIndexes("1", self.replicas, driver, self.relay, proposer)
         planner = Planner("1", self.map, self.replicas, locks, self._is_healthy, driver.time)
@@ -257,10 +261,11 @@ class RouterHarness:
             forwarder=forwarder,
             responses=responses,
             locks=locks,
-            contention=ContentionQueue(self.loop, proposer.check_serving),
+            contention=ContentionQueue(self.loop, proposer.check_serving, activity),
             local=local,
             router=Router("1", self.map, local, planner, forwarder, self._is_healthy),
             work_queue=work_queue,
+            activity=activity,
             prefetcher=Prefetcher(
                 driver, MemoryStore(), {}, WorkMeter(), work_queue, lambda pages: self.loop.create_future()
             ),

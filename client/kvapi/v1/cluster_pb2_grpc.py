@@ -96,6 +96,11 @@ class ClusterStub(object):
                 request_serializer=kvapi_dot_v1_dot_cluster__pb2.CompactRequest.SerializeToString,
                 response_deserializer=kvapi_dot_v1_dot_cluster__pb2.CompactResponse.FromString,
                 )
+        self.Activity = channel.unary_unary(
+                '/kvapi.v1.Cluster/Activity',
+                request_serializer=kvapi_dot_v1_dot_observability__pb2.ActivityRequest.SerializeToString,
+                response_deserializer=kvapi_dot_v1_dot_observability__pb2.ActivityResponse.FromString,
+                )
 
 
 class ClusterServicer(object):
@@ -220,6 +225,15 @@ class ClusterServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Activity(self, request, context):
+        """Returns the busiest and most contended keys and users in this node's sample of recent requests, as far as
+        the caller may see them. The node samples only for a minute after each call, so the first response is
+        empty.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ClusterServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -302,6 +316,11 @@ def add_ClusterServicer_to_server(servicer, server):
                     servicer.Compact,
                     request_deserializer=kvapi_dot_v1_dot_cluster__pb2.CompactRequest.FromString,
                     response_serializer=kvapi_dot_v1_dot_cluster__pb2.CompactResponse.SerializeToString,
+            ),
+            'Activity': grpc.unary_unary_rpc_method_handler(
+                    servicer.Activity,
+                    request_deserializer=kvapi_dot_v1_dot_observability__pb2.ActivityRequest.FromString,
+                    response_serializer=kvapi_dot_v1_dot_observability__pb2.ActivityResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -583,5 +602,22 @@ class Cluster(object):
         return grpc.experimental.unary_unary(request, target, '/kvapi.v1.Cluster/Compact',
             kvapi_dot_v1_dot_cluster__pb2.CompactRequest.SerializeToString,
             kvapi_dot_v1_dot_cluster__pb2.CompactResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def Activity(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/kvapi.v1.Cluster/Activity',
+            kvapi_dot_v1_dot_observability__pb2.ActivityRequest.SerializeToString,
+            kvapi_dot_v1_dot_observability__pb2.ActivityResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

@@ -78,6 +78,11 @@ class ClusterStub:
     """Starts to rewrite this node's store without its free pages, unless that is in progress. `Status` reports
     the progress.
     """
+    Activity: _grpc.UnaryUnaryMultiCallable[_observability_pb2.ActivityRequest, _observability_pb2.ActivityResponse]
+    """Returns the busiest and most contended keys and users in this node's sample of recent requests, as far as
+    the caller may see them. The node samples only for a minute after each call, so the first response is
+    empty.
+    """
 
 @_typing.type_check_only
 class ClusterAsyncStub(ClusterStub):
@@ -125,6 +130,11 @@ class ClusterAsyncStub(ClusterStub):
     Compact: _aio.UnaryUnaryMultiCallable[_cluster_pb2.CompactRequest, _cluster_pb2.CompactResponse]  # type: ignore[assignment]
     """Starts to rewrite this node's store without its free pages, unless that is in progress. `Status` reports
     the progress.
+    """
+    Activity: _aio.UnaryUnaryMultiCallable[_observability_pb2.ActivityRequest, _observability_pb2.ActivityResponse]  # type: ignore[assignment]
+    """Returns the busiest and most contended keys and users in this node's sample of recent requests, as far as
+    the caller may see them. The node samples only for a minute after each call, so the first response is
+    empty.
     """
 
 class ClusterServicer(metaclass=_abc_1.ABCMeta):
@@ -266,6 +276,17 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_cluster_pb2.CompactResponse, _abc.Awaitable[_cluster_pb2.CompactResponse]]:
         """Starts to rewrite this node's store without its free pages, unless that is in progress. `Status` reports
         the progress.
+        """
+
+    @_abc_1.abstractmethod
+    def Activity(
+        self,
+        request: _observability_pb2.ActivityRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_observability_pb2.ActivityResponse, _abc.Awaitable[_observability_pb2.ActivityResponse]]:
+        """Returns the busiest and most contended keys and users in this node's sample of recent requests, as far as
+        the caller may see them. The node samples only for a minute after each call, so the first response is
+        empty.
         """
 
 def add_ClusterServicer_to_server(servicer: ClusterServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -101,3 +101,55 @@ class TracesResponse(_message.Message):
     node: str
     lines: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, node: _Optional[str] = ..., lines: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class ActivityRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ActivityCounts(_message.Message):
+    __slots__ = ("reads", "writes", "lock_waits", "conflicts", "failed_compares")
+    READS_FIELD_NUMBER: _ClassVar[int]
+    WRITES_FIELD_NUMBER: _ClassVar[int]
+    LOCK_WAITS_FIELD_NUMBER: _ClassVar[int]
+    CONFLICTS_FIELD_NUMBER: _ClassVar[int]
+    FAILED_COMPARES_FIELD_NUMBER: _ClassVar[int]
+    reads: int
+    writes: int
+    lock_waits: int
+    conflicts: int
+    failed_compares: int
+    def __init__(self, reads: _Optional[int] = ..., writes: _Optional[int] = ..., lock_waits: _Optional[int] = ..., conflicts: _Optional[int] = ..., failed_compares: _Optional[int] = ...) -> None: ...
+
+class KeyActivity(_message.Message):
+    __slots__ = ("key", "is_prefix", "counts")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    IS_PREFIX_FIELD_NUMBER: _ClassVar[int]
+    COUNTS_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    is_prefix: bool
+    counts: ActivityCounts
+    def __init__(self, key: _Optional[bytes] = ..., is_prefix: bool = ..., counts: _Optional[_Union[ActivityCounts, _Mapping]] = ...) -> None: ...
+
+class UserActivity(_message.Message):
+    __slots__ = ("name", "counts")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    COUNTS_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    counts: ActivityCounts
+    def __init__(self, name: _Optional[str] = ..., counts: _Optional[_Union[ActivityCounts, _Mapping]] = ...) -> None: ...
+
+class ActivityResponse(_message.Message):
+    __slots__ = ("window_ms", "total", "keys", "users", "has_all_keys", "has_all_users")
+    WINDOW_MS_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    USERS_FIELD_NUMBER: _ClassVar[int]
+    HAS_ALL_KEYS_FIELD_NUMBER: _ClassVar[int]
+    HAS_ALL_USERS_FIELD_NUMBER: _ClassVar[int]
+    window_ms: int
+    total: ActivityCounts
+    keys: _containers.RepeatedCompositeFieldContainer[KeyActivity]
+    users: _containers.RepeatedCompositeFieldContainer[UserActivity]
+    has_all_keys: bool
+    has_all_users: bool
+    def __init__(self, window_ms: _Optional[int] = ..., total: _Optional[_Union[ActivityCounts, _Mapping]] = ..., keys: _Optional[_Iterable[_Union[KeyActivity, _Mapping]]] = ..., users: _Optional[_Iterable[_Union[UserActivity, _Mapping]]] = ..., has_all_keys: bool = ..., has_all_users: bool = ...) -> None: ...

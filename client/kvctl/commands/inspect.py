@@ -5,34 +5,24 @@ These are `kvctl locate`, `liveness`, `topology`, `transfer-leader`, `superseded
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from kvcommon.member_names import member_named
 from kvctl.cli.completion import ShardOption, complete_node, complete_shard, node_argument
-from kvctl.cli.errors import CliError, check_name, usage
-from kvctl.cli.format import duration_text, enum_name, hlc_time, message_json, time_text
+from kvctl.cli.errors import CliError, check_name
+from kvctl.cli.format import duration_text, enum_name, hlc_time, message_json, numbers_text, time_text
 from kvctl.cli.format_status import member_state_text
 from kvctl.cli.options import CLUSTER, Context, LimitOption, app, command
-from kvctl.cli.output import Notice, Result, note
+from kvctl.cli.output import Notice, Part, Result, note
 from kvctl.cli.table import Table
 
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2
-    from kvctl.remote.admin import Admin
 
 KeyArgument = Annotated[str, typer.Argument(metavar="KEY", help="Key to locate.")]
-
-
-def _prefer_leader(admin: Admin, shard_map: cluster_pb2.TopologyResponse, shard: int) -> None:
-    """Make `admin` try a shard's leader first, then its other replicas, and then the given endpoints."""
-    addresses = {member.name: member.address for member in shard_map.members}
-    placement = next((placement for placement in shard_map.shards if placement.shard == shard), None)
-    if placement is not None:
-        names = sorted(placement.replicas, key=lambda name: name != placement.leader)
-        replicas = [addresses[name] for name in names if name in addresses]
-        admin.endpoints = list(dict.fromkeys([*replicas, *admin.endpoints]))
 
 
 @command(app, "locate", takes_bytes=True, panel=CLUSTER)
@@ -105,7 +95,7 @@ def transfer_leader(
     request = cluster_pb2.TransferLeadershipRequest(shard=shard, to=to)
     with context.admin() as admin:
         shard_map = admin.topology()
-        _prefer_leader(admin, shard_map, shard)  # Only the leader can transfer leadership.
+        admin.prefer_leader(shard_map, shard)  # Only the leader can transfer leadership.
         _, response = admin.any(lambda stub, timeout_s: stub.TransferLeadership(request, timeout=timeout_s))
     to = member_named(to, _names(shard_map))
     led_before = any(placement.shard == shard and placement.leader == to for placement in shard_map.shards)
@@ -122,29 +112,15 @@ def transfer_leader(
 @command(app, "superseded", takes_bytes=True, panel=CLUSTER)
 def superseded(context: Context, shard: ShardOption = None, limit: LimitOption = 100) -> Result:
     """List the eventual writes that had no effect, with the reason and the write that superseded each."""
-    from kvapi.v1 import cluster_pb2, kv_pb2
+    from kvctl.activity.superseded import fetch_superseded
 
-    total = 0
-    writes = []
     with context.admin() as admin:
-        shard_map = admin.topology()
-        if shard is not None and shard >= len(shard_map.shards):
-            raise usage(f"there is no shard {shard}", f"the shards are 0 to {len(shard_map.shards) - 1}")
-        for placement in shard_map.shards:
-            if shard is not None and placement.shard != shard:
-                continue
-            # Query one replica per shard to avoid duplicates. The leader has the latest records.
-            _prefer_leader(admin, shard_map, placement.shard)
-            request = cluster_pb2.SupersededRequest(shard=placement.shard, limit=limit)
-            _, response = admin.any(
-                lambda stub, timeout_s, request=request: stub.Superseded(request, timeout=timeout_s)  # type: ignore[misc]
-            )
-            total += response.total
-            writes += response.writes
-    writes = sorted(writes, key=lambda write: -write.hlc)[:limit]
+        found = fetch_superseded(admin, limit, shard)
     data = [
-        context.encoding.json_field("key", write.key) | message_json(write) | {"time": hlc_time(write.hlc)}
-        for write in writes
+        context.encoding.json_field("key", write.key)
+        | {name: value for name, value in asdict(write).items() if name != "key"}
+        | {"time": hlc_time(write.hlc)}
+        for write in found.writes
     ]
     rows = [
         [
@@ -153,13 +129,13 @@ def superseded(context: Context, shard: ShardOption = None, limit: LimitOption =
             context.encoding.encode(write.key),
             write.operation_id,
             write.revision,
-            enum_name(kv_pb2.SupersededReason, write.reason),
+            write.reason,
             write.superseded_by or "unknown",
         ]
-        for write in writes
+        for write in found.writes
     ]
     headers = ["written", "shard", "key", "operation", "revision", "reason", "superseded by"]
-    title = f"{total} superseded since the shards were created"
+    title = f"{found.total} superseded since the shards were created"
     table = Table(
         headers,
         rows,
@@ -168,7 +144,10 @@ def superseded(context: Context, shard: ShardOption = None, limit: LimitOption =
         wide="shard operation revision",
         data="key",
     )
-    return Result({"total": total, "writes": data}, [table])
+    parts: list[Part] = [table]
+    if found.missing_shards:
+        parts.append(Notice(f"no replica responded for these shards: {numbers_text(found.missing_shards)}"))
+    return Result({"total": found.total, "writes": data, "missing_shards": found.missing_shards}, parts)
 
 
 @command(app, "events", panel=CLUSTER)

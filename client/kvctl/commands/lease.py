@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from itertools import islice
 from typing import Annotated
 
 import typer
 
+from kvctl.activity.leases import fetch_leases
 from kvctl.cli.errors import not_found
 from kvctl.cli.format import duration_text
 from kvctl.cli.options import KEYS, Context, OperationTimeout, command, command_group
@@ -28,10 +28,10 @@ def list_(
 ) -> Result:
     """List the active leases with their remaining time and first keys."""
     with open_client(context) as client:
-        found = list(islice(client.list_leases(), limit + 1))
+        found = fetch_leases(client, limit)
     data = []
     rows = []
-    for lease in found[:limit]:
+    for lease in found.leases:
         keys = [context.encoding.json_field("key", key) for key in lease.keys]
         data.append(
             {
@@ -46,9 +46,9 @@ def list_(
         rows.append([str(lease.id), duration_text(lease.ttl), duration_text(lease.ttl_remaining), shown])
     table = Table(["lease", "ttl", "remaining", "keys"], rows, right="ttl remaining", data="keys")
     parts: list[Part] = [table if rows else "no leases"]
-    if len(found) > limit:
+    if found.has_more:
         parts.append(Notice("there are more leases: raise --limit, or see the total in kvctl stats"))
-    return Result({"leases": data, "more": len(found) > limit}, parts)
+    return Result({"leases": data, "more": found.has_more}, parts)
 
 
 @command(group, "revoke")

@@ -9,12 +9,12 @@ import operator
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from kvctl.cli.completion import ShardOption
-from kvctl.cli.errors import CliError, ExitCode, not_found, successes
+from kvctl.cli.errors import CliError, ExitCode, not_found
 from kvctl.cli.format import count_text, duration_text, hlc_time, message_json
 from kvctl.cli.format_kv import item_json, items_json, served_json, served_text
 from kvctl.cli.format_status import failure_notes
@@ -29,6 +29,7 @@ from kvctl.remote.store import open_client
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2
     from kvclient import TxnResult
+    from kvctl.activity.transactions import ClusterReports
     from kvctl.remote.admin import Admin
     from kvctl.txn_report import ReplicaTxnStatus
 
@@ -191,48 +192,14 @@ def _outcome_json(context: Context, operation: Operation, outcome: Any) -> dict[
 # Inspecting and resolving transactions.
 
 
-class ClusterReports(NamedTuple):
-    """The transaction reports collected from all nodes."""
-
-    reports: list[ReplicaTxnStatus]
-    leaders: dict[int, str]
-    """The leader of each shard, if that leader responded."""
-    addresses: dict[str, str]
-    """The "host:port" of each node."""
-    unreachable: list[str]
-    """The nodes that did not respond."""
-    hot_keys: list[cluster_pb2.HotKey]
-    """The contended keys, starting with the one that has the most waiters."""
-
-
 def _collect(admin: Admin, request: cluster_pb2.TransactionsRequest) -> ClusterReports:
-    """Collect the reports of all nodes. Raise `CliError` if no node responds."""
-    from kvctl.txn_report import ReplicaTxnStatus, sort_reports
+    """Collect the reports of all nodes, and explain the failures that are not mere silence."""
+    from kvctl.activity.transactions import collect_reports
 
-    topology = admin.topology()
-    responses = admin.every(
-        lambda stub, timeout_s: stub.Transactions.future(request, timeout=timeout_s), topology.members
-    )
-    failures = {
-        member.name: response for member, response in responses.items() if isinstance(response, CliError)
-    }
-    if len(failures) == len(responses):
-        raise next(iter(failures.values()))
-    for explained in failure_notes(failures):
+    collected = collect_reports(admin, request)
+    for explained in failure_notes({node.name: node.error for node in collected.missing}):
         note(explained.text)
-    reports = []
-    hot_keys = []
-    for member, response in successes(responses).items():
-        reports += [ReplicaTxnStatus(member.name, info) for info in response.transactions]
-        hot_keys += response.hot_keys
-    leaders = {
-        placement.shard: placement.leader
-        for placement in topology.shards
-        if placement.leader and placement.leader not in failures
-    }
-    hot_keys.sort(key=lambda hot: -(hot.in_line + hot.for_locks))
-    addresses = {member.name: member.address for member in responses}
-    return ClusterReports(sort_reports(reports), leaders, addresses, sorted(failures), hot_keys)
+    return collected
 
 
 def _collect_transaction(admin: Admin, transaction_id: str) -> ClusterReports:

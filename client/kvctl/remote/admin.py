@@ -53,6 +53,15 @@ class Admin(Channels):
         """Give the following calls the whole timeout again."""
         self._deadline = time.monotonic() + self._timeout_s
 
+    def prefer_leader(self, shard_map: cluster_pb2.TopologyResponse, shard: int) -> None:
+        """Make `any` try a shard's leader first, then its other replicas, and then the other endpoints."""
+        addresses = {member.name: member.address for member in shard_map.members}
+        placement = next((placement for placement in shard_map.shards if placement.shard == shard), None)
+        if placement is not None:
+            names = sorted(placement.replicas, key=lambda name: name != placement.leader)
+            replicas = [addresses[name] for name in names if name in addresses]
+            self.endpoints = list(dict.fromkeys([*replicas, *self.endpoints]))
+
     def any(
         self,
         call: Callable[[cluster_pb2_grpc.ClusterStub, float], Response],

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 import kvwire
-from kvapi.v1 import members_pb2
+from kvapi.v1 import members_pb2, observability_pb2
 from kvnode.api.auth import policy
 from kvnode.api.auth.policy import DENY_ALL, POLICIES
 from kvnode.api.methods import may_write, request_size_bytes_max
@@ -117,6 +117,9 @@ class MethodAuthorizer:
                 )
             if _lists_lease_keys(request):
                 raise Unavailable(f"{caller} has lost read permissions since this request began; repeat it")
+        if type(request) is observability_pb2.ActivityRequest and caller.permissions != before.permissions:
+            # The handler selects the keys and users by the earlier permissions.
+            raise Unavailable(f"the permissions of {caller} have changed since this request began; repeat it")
         return caller
 
     def audit_denial(self, error: KvnodeError, peer: str) -> KvnodeError:

@@ -316,6 +316,7 @@ POLICIES: Mapping[str, MethodPolicy] = {
             ("TransferLeadership", "ResolveTransaction", "Compact"), MethodPolicy("operate", audited=CHANGE)
         ),
         **dict.fromkeys(("Superseded", "Transactions", "Traces"), READ_ALL),
+        Activity=AUTHENTICATED,  # The handler omits what the caller may not see.
         ChangeMembers=ADMINISTER,
     ),
     **_service(
