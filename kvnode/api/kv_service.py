@@ -339,12 +339,12 @@ class _Request:
             claim = admitted.claim
             admitted.claim = None
         self._end(None)
-        if not self._context.hops:
-            self._service.services.activity.on_response(self._request, response, self._context.user)
         self._call.respond(response, trailers_of(self._context.timeline, self._call.headers))
         if claim is not None:
             claim.set(len(response))
             self._call.release_when_sent(claim)
+        if not self._context.hops:
+            self._service.services.activity.on_response(self._request, response, self._context.user)
 
     def _wait_for_room(self, admitted: Admitted, size_bytes: int) -> None:
         assert admitted.claim is not None

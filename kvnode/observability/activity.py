@@ -145,7 +145,7 @@ class Activity:
             return
         if isinstance(request, TxnRequest):
             if not _has_succeeded(response):
-                self._count_together(FAILED_COMPARE, request.compare, "", user)
+                self._count_together(FAILED_COMPARE, _conditions_of(request), "", user)
         elif isinstance(request, KeyspaceRequest) and request.txn is not None:
             if not _has_succeeded_in_keyspace(response):
                 self._count_together(FAILED_COMPARE, request.txn.compare, request.keyspace, user)
@@ -191,6 +191,16 @@ class Activity:
 
 def _request_of(operation: BatchOperation) -> Any:
     return operation.put or operation.get or operation.delete or operation.increment or operation.range
+
+
+def _conditions_of(txn: TxnRequest) -> list[Any]:
+    """Return the comparisons of a transaction, and the increments whose bounds act as comparisons."""
+    conditions: list[Any] = list(txn.compare)
+    for operation in txn.then:
+        increment = operation.increment
+        if increment is not None and (increment.min is not None or increment.max is not None):
+            conditions.append(increment)
+    return conditions
 
 
 def _target_of(request: Any, keyspace: str) -> Target | None:

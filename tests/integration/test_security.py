@@ -73,7 +73,7 @@ KNOWN = {*ROLES, "admin", "n2"}
 UNAUTHENTICATED_CALLERS = {"plain", "anonymous", "unknown", "foreign", "expired", "wrong token"}
 MAY_CALL = {
     "Cluster.Locate Cluster.Topology Cluster.Members Access.WhoAmI Health.Check Health.Watch": KNOWN,
-    "KV.Batch KV.Txn KV.Renew": KNOWN,
+    "KV.Batch KV.Txn KV.Renew Cluster.Activity": KNOWN,
     "ServerReflection.ServerReflectionInfo Health.List": KNOWN,
     "KV.Put KV.Delete KV.DeletePrefix KV.Increment KV.Grant KV.Revoke": {"admin", "n2"},
     "KV.Operation": {"writer", "rival", "admin", "n2"},

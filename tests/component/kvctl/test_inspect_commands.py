@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 
+import grpc
 import pytest
 from rich.cells import cell_len
 
@@ -17,6 +18,7 @@ from kvctl.cli.table import layout
 from kvctl.commands.status import interpreted_notes, nodes_table
 from kvctl.remote.admin import Admin, Member
 from tests.component.kvctl.admin_cluster import AdminCluster
+from tests.support.fake_cluster import Fault, Refusal
 from tests.support.kvctl_runner import Run
 
 
@@ -192,6 +194,15 @@ def test_superseded_lists_each_write_once(run: Run, cluster: AdminCluster) -> No
     assert "k1" in one
     assert "STRONG_WRITE" in one
     assert len(run("superseded", "--limit", "1", "-o", "json").json["writes"]) == 1
+
+
+def test_superseded_names_shard_whose_replicas_do_not_respond(run: Run, cluster: AdminCluster) -> None:
+    """The other nodes respond with an empty list, which would look like good news."""
+    cluster.replicas[1] = ["n2"]
+    refusal = Refusal(grpc.StatusCode.UNAVAILABLE, "UNAVAILABLE")
+    cluster.nodes["n2"].faults.append(Fault(before=refusal))
+    result = run("superseded", "--shard", "1")
+    assert (result.code, result.err) == (0, "no replica responded for these shards: 1\n")
 
 
 def test_filter_by_unknown_node_or_shard_is_rejected(run: Run, cluster: AdminCluster) -> None:

@@ -12,6 +12,8 @@ import pytest
 
 from kvapi.v1 import cluster_pb2
 from kvapi.v1 import two_phase_commit_pb2 as pb
+from kvctl.activity.transactions import KeyQueue, fetch_transactions
+from kvctl.remote.admin import Admin
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.fake_cluster import Fault, Refusal
 from tests.support.kvctl_runner import Run
@@ -275,6 +277,20 @@ def test_list_falls_back_to_follower_and_warns_if_leader_is_unreachable(run: Run
         ["2", "PREPARED"],
     ]
     assert result.err == "no response from n2; the result may be incomplete\n"
+
+
+def test_summary_has_one_entry_for_each_transaction_in_flight(busy: AdminCluster) -> None:
+    """A transaction that only a lagging follower still has is not in flight."""
+    stale = cluster_pb2.TransactionInfo(transaction_id="1.ee", shard=1, state=pb.TRANSACTION_STATE_PREPARED)
+    busy.nodes["n1"].transaction_infos.append(stale)
+    busy.nodes["n1"].hot_keys.append(cluster_pb2.HotKey(shard=1, key=b"a", for_locks=2, turn_ms=500))
+    with Admin([node.address for node in busy.nodes.values()], 60) as admin:
+        found = fetch_transactions(admin, limit=1)
+    [only] = found.in_flight
+    assert (only.id, only.decision, only.shards, found.has_more) == (IN_FLIGHT, "committed", (1, 2), False)
+    assert only.write_keys[0] == b"stock/1"
+    assert "waiting for shard 2" in only.summary
+    assert found.queues == (KeyQueue(b"a", 1, 0, 2, 0.5),)
 
 
 def test_list_fails_if_no_node_implements_the_rpc(run: Run, busy: AdminCluster) -> None:
