@@ -1,8 +1,8 @@
 """A random sample of the events on keys in the last few seconds, with a fixed maximum size.
 
-Each second keeps its events with one probability. That starts at 1, and is halved whenever the second's
-share of the sample is full. The gaps between kept events are geometrically distributed, so a periodic
-workload cannot hide from the sample, and an event that is skipped costs only a decrement.
+Each second keeps its events with one probability. That is halved whenever the second's share of the sample
+is full. The gaps between kept events are geometrically distributed, so a periodic workload cannot hide from
+the sample, and an event that is skipped costs only a decrement.
 
 The sample holds single events and no counters of the most frequent keys. In such a summary, keys evict each
 other and inherit each other's counts, which would reveal keys that the viewer may not read (invariant 27).
@@ -85,6 +85,10 @@ class KeySample:
 
     def begin_second(self, now: Seconds) -> None:
         """Begin the next second, and drop the oldest one if the window is full."""
+        ended = self._current
         self._current = Second(now)
-        self._countdown = 1
+        # Under a steady load, starting at 1 again would create most events only to drop them.
+        if 4 * len(ended.events) >= limits.ACTIVITY_EVENTS_PER_SECOND_MAX:
+            self._current.weight = max(1, ended.weight // 2)
+        self._draw_gap()
         self.seconds.append(self._current)

@@ -10,7 +10,7 @@ from kvctl.activity.top import Rates, merge
 
 
 def node(window_ms: int, *keys: dict[str, Any]) -> ActivityResponse:
-    return ActivityResponse(window_ms=window_ms, keys=keys)  # type: ignore[arg-type]
+    return ActivityResponse(window_ms=window_ms, keys=keys)
 
 
 def test_rates_add_up_over_the_window_of_each_node() -> None:

@@ -56,8 +56,14 @@ def test_each_key_of_a_periodic_workload_gets_its_share(period: int) -> None:
     assert estimates(sample) == pytest.approx(dict.fromkeys(keys, WINDOW_S * 1_000), rel=1 / 3)
 
 
-def test_work_grows_only_with_the_logarithm_of_the_rate() -> None:
-    assert feed(KeySample(random.Random(1), 0.0), [b"k"] * 100_000) < 1_000
+def test_heavy_load_creates_few_events_and_counts_are_exact_again_after_it() -> None:
+    sample = KeySample(random.Random(1), 0.0)
+    assert feed(sample, [b"k"] * 50_000) < 1_000
+    sample.begin_second(1.0)
+    assert feed(sample, [b"k"] * 50_000) < 300
+    sample.begin_second(2.0)
+    sample.begin_second(3.0)
+    assert feed(sample, [b"k"] * 100) == 100
 
 
 def test_same_seed_gives_the_same_sample() -> None:
