@@ -106,6 +106,8 @@ class KvService:
         """Serve a parsed request that `admit` has accepted, and end `call` with its outcome."""
         label = LONG_POLL if _is_long_poll(request) else method.label
         timeline = self.instrumentation.start(label, _consistency_of(request), call.headers, call.peer)
+        timeline.user = user
+        timeline.size_bytes = size_bytes
         if call.hops:
             timeline.hops = call.hops
             timeline.set_attribute("kvnode.hops", call.hops)

@@ -102,6 +102,10 @@ class Spans:
             )
         if timeline.shard is not None:
             attributes["kvnode.shard"] = timeline.shard
+        if timeline.user:
+            attributes["user.name"] = timeline.user
+        if timeline.size_bytes:
+            attributes["kvnode.request.size"] = timeline.size_bytes
         if timeline.attributes:
             attributes |= timeline.attributes
         if outcome != "OK":

@@ -127,8 +127,10 @@ class Timeline:
         "parent",
         "peer",
         "shard",
+        "size_bytes",
         "span",
         "stages",
+        "user",
     )
 
     def __init__(
@@ -166,6 +168,10 @@ class Timeline:
         """Additional attributes for the request's span."""
         self.peer: str | None = None
         """The caller's address in gRPC's format, or None if the request is not a call of its own."""
+        self.user = ""
+        """The authenticated client, or empty if it is anonymous or the request came from another node."""
+        self.size_bytes = 0
+        """The size of the request's message, or 0 if it is unknown."""
         self.log_position: tuple[Shard, Index] | None = None
         """The shard and log index of the request's entry."""
 

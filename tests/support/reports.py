@@ -19,7 +19,7 @@ from kvctl.availability.model import (
     figures,
 )
 from kvctl.availability.outcomes import success_rates
-from kvctl.report.model import Kind, Latency, LatencyBucket, Member, OverTime, Report, Sources
+from kvctl.report.model import Kind, Latency, LatencyBucket, OverTime, Report, Sources
 
 AT_MS = 1_700_000_000_000
 PUT = Kind("put", "strong")
@@ -77,10 +77,7 @@ def report(**changes: Any) -> Report:
     given: dict[str, Any] = {
         "sources": Sources(AT_MS, queried=["127.0.0.1:7401"], spans=100, requests=20),
         "cluster_id": "0123456789abcdef",
-        "members": [
-            Member(name, f"127.0.0.1:740{at}", "ACTIVE", 1, 1, ())
-            for at, name in enumerate(("n1", "n2", "n3"), 1)
-        ],
+        "members": ["n1", "n2", "n3"],
         "window": (AT_MS, AT_MS + 60_000),
         "latency": Latency(
             AT_MS, {PUT: histogram(range(1000, 3000)), GET: histogram([500] * 100)}, {PUT: [], GET: []}
@@ -103,6 +100,11 @@ class Element:
     text: str = ""
     """The text of the element and all its descendants."""
 
+    @property
+    def words(self) -> str:
+        """The text with single spaces. Table cells are separated by a space too."""
+        return " ".join(self.text.split())
+
 
 @dataclass
 class ParsedPage(html.parser.HTMLParser):
@@ -118,9 +120,11 @@ class ParsedPage(html.parser.HTMLParser):
         self.close()
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        if tag in ("td", "th"):
+            self.handle_data(" ")
         made = Element(tag, dict(attrs))
         self.elements.append(made)
-        if tag not in ("meta", "link", "br", "hr", "col", "img"):
+        if tag not in ("meta", "link", "br", "hr", "col", "img", "input"):
             self._open.append(made)
 
     def handle_startendtag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:

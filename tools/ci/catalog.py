@@ -93,7 +93,7 @@ LOWEST = (
     " tests/unit/observability/test_{logging,recorder,tracing}.py"
     " tests/unit/storage/test_{memtable,records,snapshot,store}.py"
     " tests/component/kvclient/test_{client,failures,metrics,package,tracing,transport}.py"
-    " tests/component/kvctl/{test_{process,stats,usage_errors},bench/test_worker}.py"
+    " tests/component/kvctl/{test_{process,stats,usage_errors},bench/test_worker,console/test_server}.py"
     " tests/component/{metrics/test_server,observability/test_export,peer/test_grpc_transport}.py"
     " tests/sim/directed/{api,metrics/test_metrics.py}"
 )
@@ -209,6 +209,15 @@ REMAINING = (
         SOURCES,
         smoke=f"{PYTEST} --ignore=tests/site/test_browser.py tests/site",
         own_files=("tests/site/*", "tools/docs_site/*", "mkdocs.yml", "constraints.txt"),
+    ),
+    Group(
+        "console",
+        DEPLOYMENT,
+        f"{WHEEL_PYTEST} tests/console",
+        ("wheel", "extras"),
+        WHEEL,
+        smoke=f"{WHEEL_PYTEST} -m smoke tests/console",
+        own_files=("tests/console/*", "client/kvctl/console/*", "client/kvctl/activity/*", "constraints.txt"),
     ),
     _deployment(
         "systemd", "systemd/*", "deploy/debian/*", "tools/deb.py", "docs/operations.md", "kvnode/process/*"

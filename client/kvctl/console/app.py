@@ -276,6 +276,14 @@ class Visit:
             raise usage("an empty prefix matches every key", "choose a prefix on the Keys page")
         return self._query["prefix"]
 
+    # Activity.
+
+    def activity(self) -> Response:
+        feeds = self._sources.require_cluster().activity
+        for feed in feeds.values():
+            feed.refresh()
+        return self._page("activity", poll_s=2, **{name: feed.read(0.1) for name, feed in feeds.items()})
+
     # Playground.
 
     def _controls(self) -> Controls:
@@ -310,6 +318,7 @@ ROUTES: tuple[tuple[str, str, str, Callable[[Visit], Response]], ...] = (
     ("POST", "/key", "keys", Visit.save_key),
     ("GET", "/delete", "keys", Visit.confirm_delete),
     ("POST", "/delete", "keys", Visit.delete),
+    ("GET", "/activity", "activity", Visit.activity),
     ("GET", "/playground", "playground", Visit.playground),
     ("POST", "/playground", "playground", Visit.control),
 )

@@ -49,7 +49,7 @@ class Shown(NamedTuple):
 
 
 def read_best(read: Callable[[Consistency], Result], has_leaders: bool) -> tuple[Result, bool]:
-    """Read with strong consistency, or else from any replica. Return the result, and True if it may be stale."""
+    """Read with strong consistency, or else from any replica. Return the result and whether it is stale."""
     if has_leaders:
         try:
             return read("strong"), False

@@ -84,10 +84,10 @@ def headline_of(reading: Reading[Examination]) -> Headline:
     if health.leaderless:
         several = len(health.leaderless) > 1
         subject = f"Shard{'s' * several} {numbers_text(health.leaderless)} {'have' if several else 'has'}"
+        remedy = f"start or reconnect {join_names(silent)}" if silent else "check the network between them"
         advice = (
             "An election takes a second or two. If this lasts longer, a majority of the replicas is missing: "
-            f"{f'start or reconnect {join_names(silent)}' if silent else 'check the network between the nodes'}. "
-            "Until then, strong requests to these shards fail, and eventual requests still work."
+            f"{remedy}. Until then, strong requests to these shards fail."
         )
         sentence = f"{subject} no leader{f', and {down}' if silent else ''}."
         return Headline("bad", "Unavailable", sentence, advice, details)

@@ -59,6 +59,7 @@ TEMPLATES = Environment(
     undefined=StrictUndefined,
     trim_blocks=True,
     lstrip_blocks=True,
+    keep_trailing_newline=True,
 )
 TEMPLATES.filters |= {
     "age": lambda unix_s: duration_text(max(0, time.time() - unix_s)),

@@ -5,11 +5,17 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from kvapi.v1 import access_pb2, access_pb2_grpc
 from kvclient import Client, KvError
+from kvctl.activity.leases import Leases, fetch_leases
+from kvctl.activity.locks import Locks, fetch_locks, readable_prefixes
+from kvctl.activity.superseded import fetch_superseded
+from kvctl.activity.top import fetch_top
+from kvctl.activity.transactions import fetch_transactions
 from kvctl.cli.errors import CliError, successes, usage
 from kvctl.cli.options import Context
 from kvctl.console.feed import Feed
@@ -28,6 +34,8 @@ Value = TypeVar("Value")
 HEALTH_INTERVAL_S = 0.5
 INTERVAL_S = 2.0
 IDENTITY_INTERVAL_S = 10.0
+ROWS_MAX = 20
+TOP_ROWS_MAX = 8
 TRACES_TIMEOUT_FACTOR = 3
 """A node needs longer to encode its spans than to answer the other queries."""
 
@@ -47,6 +55,14 @@ class Cluster:
         self.placement = self._feed(Admin.nodes, INTERVAL_S)
         self.traffic = self._feed(TrafficMeter().sample, INTERVAL_S)
         self.identity = self._feed(_identity, IDENTITY_INTERVAL_S)
+        self.activity: dict[str, Feed[Any]] = {
+            "top": self._feed(partial(fetch_top, limit=TOP_ROWS_MAX), INTERVAL_S),
+            "locks": self._feed(self._locks, INTERVAL_S),
+            "leases": self._feed(self._leases, INTERVAL_S),
+            "transactions": self._feed(partial(fetch_transactions, limit=ROWS_MAX), INTERVAL_S),
+            "superseded": self._feed(partial(fetch_superseded, limit=TOP_ROWS_MAX), INTERVAL_S),
+        }
+        """The sections of the activity page."""
 
     @property
     def endpoints(self) -> list[str]:
@@ -80,6 +96,14 @@ class Cluster:
             return fetch(admin)
 
         return self._resources.enter_context(closing(Feed(fetch_again, interval_s)))
+
+    def _locks(self, admin: Admin) -> Locks:
+        with self.client() as client:
+            return fetch_locks(client, readable_prefixes(admin), ROWS_MAX)
+
+    def _leases(self, _: Admin) -> Leases:
+        with self.client() as client:
+            return fetch_leases(client, TOP_ROWS_MAX)
 
     def _examine(self, admin: Admin) -> Examination:
         topology = admin.topology()

@@ -1,4 +1,4 @@
-"""Formats numbers, times and percentages for the console and the report. Request durations use `kvctl.traces.format`."""
+"""Formats numbers, times and percentages for web pages. Request durations use `kvctl.traces.format`."""
 
 from __future__ import annotations
 

@@ -90,7 +90,6 @@ def test_report_of_trace_file_writes_one_page(run: Run, file: Path, tmp_path: Pa
     assert result.out.endswith(" KiB\n")
     assert [one.name for one in target.parent.iterdir()] == ["page.html"]
     text = ParsedPage(target.read_text()).all("main")[0].text
-    text = text.replace("\u00a0", " ")
     assert (
         "42 of 52 ms waiting for fsync on n2 (usually 0.52 ms); "
         "n3 was FAILED, so n2 was needed for the quorum." in text
@@ -148,19 +147,12 @@ def test_report_of_cluster_merges_data_of_all_nodes(run: Run, cluster: AdminClus
     result = run("report", "-o", str(target))
     assert (result.code, result.err) == (0, "")
     parsed = ParsedPage(target.read_text())
-    rows = [row.text for row in parsed.all("tr")]
-    assert any(row.startswith("putstrong3,0002.0 ms2.0 ms2.0 ms2.0 ms2.0 ms2.0 ms") for row in rows)
-    assert any(row.startswith("putstrong99.9 %2,9973OK 2,997 NO_LEADER 3") for row in rows)
-    assert (
-        "n2 failed at 2023-11-14T22:13:40.000Z and was down for 10.0\u00a0s" in parsed.all("header")[0].text
-    )
+    rows = [row.words for row in parsed.all("tr")]
+    assert "put strong 3,000" + 6 * " 2.0 ms" in rows
+    assert "put strong 99.9 % 2,997 3 OK 2,997 NO_LEADER 3" in rows
+    assert "n2 failed at 22:13:40 UTC on 14 Nov and was down for 10.0 s" in parsed.all(id="findings")[0].text
+    assert "22:13:40 UTC on 14 Nov n2 10.0 s failure silent" in rows
     assert len(parsed.all("details", "slow")) == 3
-    (lane,) = [
-        rect.attributes["data-tip"] or ""
-        for rect in parsed.all("rect", "failed")
-        if "data-tip" in rect.attributes
-    ]
-    assert lane.startswith("n2 down\n\t22:13:40.000Z – 22:13:50.000Z\t10.0 s\n\t\tsilent")
 
 
 def test_report_names_unresponsive_node(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:
@@ -173,8 +165,8 @@ def test_report_names_unresponsive_node(run: Run, cluster: AdminCluster, tmp_pat
     assert result.code == 0
     assert result.err.startswith("no data for n3: ")
     parsed = ParsedPage(target.read_text())
-    assert "n3 did not respond" in parsed.all("header")[0].text
-    assert any(row.text.startswith("putstrong2,000") for row in parsed.all("tr"))
+    assert "n3 did not respond" in parsed.all(id="findings")[0].text
+    assert any(row.words.startswith("put strong 2,000") for row in parsed.all("tr"))
 
 
 @pytest.mark.slow
@@ -196,7 +188,7 @@ def test_report_of_files_succeeds_if_cluster_is_unreachable(run: Run, file: Path
     result = run("report", str(file), "-e", f"127.0.0.1:{free_base_port(1)}", "-o", str(target))
     assert result.code == 0
     assert "the cluster" in result.err
-    assert "the cluster did not respond" in ParsedPage(target.read_text()).all("header")[0].text
+    assert "the cluster did not respond" in ParsedPage(target.read_text()).all(id="findings")[0].text
 
 
 @pytest.mark.slow

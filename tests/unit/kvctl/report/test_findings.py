@@ -28,7 +28,7 @@ def healthy() -> dict[str, object]:
 
 def test_findings_report_outage_unanswered_requests_and_latency() -> None:
     assert findings(report()) == [
-        "n2 failed at 2023-11-14T22:13:35.000Z and was down for 15.0 s; shard 0 had no leader for 1.0 s.",
+        "n2 failed at 22:13:35 UTC on 14 Nov and was down for 15.0 s; shard 0 had no leader for 1.0 s.",
         "10 of 2,100 requests (0.5 %) were not answered: NO_LEADER (10).",
         "Most time went to put strong: 2.0 ms at the median, 3.0 ms at p99; "
         "traced requests spent most of it in fsync (86 %).",

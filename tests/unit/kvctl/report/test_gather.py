@@ -200,7 +200,7 @@ def test_client_and_node_outcomes_are_counted_separately() -> None:
 
 def test_report_of_files_has_members_but_no_availability(store: TraceStore) -> None:
     found = gather.build_report(store, None, Sources(AT_MS, files=["x"]), 5)
-    assert [member.name for member in found.members] == ["n1"]
+    assert found.members == ["n1"]
     assert found.availability is None
     assert found.outcomes == ()
     assert found.latency is not None

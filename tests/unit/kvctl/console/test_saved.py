@@ -11,66 +11,24 @@ import pytest
 
 from kvcommon.histogram import summarize
 from kvctl.availability.outcomes import success_rates
+from kvctl.console.saved import saved_page
 from kvctl.report import gather
-from kvctl.report.model import Event, Kind, Latency, Member, Report, SlowRequest, Sources
-from kvctl.report.page import PARTS, page
+from kvctl.report.model import Event, Kind, Latency, Report, SlowRequest, Sources
 from kvctl.traces.critical_path import Part
 from kvctl.traces.explain import Explanation
 from kvctl.traces.latency import Row as StageRow
 from kvctl.traces.request import Request
+from kvctl.traces.store import TraceStore
 from kvctl.traces.waterfall import Row
 from tests.support.reports import AT_MS, PUT, ParsedPage, availability, histogram, over_time, report
 
 EVIL = "<img src=x onerror=alert(1)>\"'&</script><script>alert(1)</script>\x00\x1b[2J\u202e"
 SHOWN = EVIL.replace("\x00", "\\x00").replace("\x1b", "\\x1b").replace("\u202e", "\\u202e")
-ELEMENTS = {
-    "html",
-    "head",
-    "meta",
-    "title",
-    "style",
-    "body",
-    "a",
-    "nav",
-    "main",
-    "header",
-    "section",
-    "figure",
-    "figcaption",
-    "h1",
-    "h2",
-    "h3",
-    "p",
-    "ul",
-    "li",
-    "dl",
-    "dt",
-    "dd",
-    "div",
-    "span",
-    "b",
-    "i",
-    "strong",
-    "small",
-    "code",
-    "time",
-    "table",
-    "caption",
-    "thead",
-    "tbody",
-    "tr",
-    "th",
-    "td",
-    "button",
-    "details",
-    "summary",
-    "svg",
-    "text",
-    "line",
-    "path",
-    "rect",
-    "script",
-}
+
+
+def page(made: Report) -> str:
+    with TraceStore() as store:
+        return saved_page(made, store)
 
 
 def slow(rows: list[Row], name: str = "put", node: str = "n1", error: str = "") -> SlowRequest:
@@ -106,7 +64,7 @@ def evil() -> Report:
     return Report(
         Sources(AT_MS, files=[EVIL], queried=[EVIL], unreachable={EVIL: EVIL}, corrupt_lines=1),
         cluster_id=EVIL,
-        members=[Member(EVIL, EVIL, EVIL, 1, 1, (0,))],
+        members=[EVIL],
         window=(AT_MS, AT_MS + 60_000),
         latency=Latency(None, {kind: values}, {kind: [StageRow(EVIL, EVIL, EVIL, summarize(values))]}),
         over_time={kind: replace(over_time({EVIL: 1.0}), sampled_by={EVIL: 1})},
@@ -135,20 +93,20 @@ def evil_files() -> Report:
 def test_page_escapes_hostile_names(made: object) -> None:
     """The names stay readable and inject no element, event handler, URL or style."""
     parsed = ParsedPage(page(made()))  # type: ignore[operator]
-    assert {element.name for element in parsed.elements} <= ELEMENTS
+    assert parsed.all("img") == parsed.all("script") == []
     for element in parsed.elements:
         names = set(element.attributes)
         assert not {name for name in names if name.startswith("on")}
         assert not names & {"style", "src", "srcset", "action", "formaction", "xlink:href"}
         assert (element.attributes.get("href") or "#").startswith("#")
         assert not re.search(r"[^\w -]", element.attributes.get("class") or "")
-    assert len(parsed.all("script")) == len(parsed.all("style")) == 1
+    assert len(parsed.all("style")) == 1
     shown = parsed.all("body")[0].text
     assert shown.count(SHOWN) > 20
     assert not re.search("[\x00\x1b\u202e]", shown)
 
 
-def test_page_allows_only_its_own_style_and_script() -> None:
+def test_page_allows_only_its_own_style() -> None:
     """The Content-Security-Policy forbids everything else, and its hashes match the inline content."""
     parsed = ParsedPage(page(report()))
     (policy,) = parsed.all("meta", http_equiv="Content-Security-Policy")
@@ -161,7 +119,6 @@ def test_page_allows_only_its_own_style_and_script() -> None:
     assert rules == {
         "default-src": "'none'",
         "style-src": hash_of("style"),
-        "script-src": hash_of("script"),
         "base-uri": "'none'",
         "form-action": "'none'",
     }
@@ -170,32 +127,6 @@ def test_page_allows_only_its_own_style_and_script() -> None:
 def test_page_references_no_external_resources() -> None:
     content = page(report(slowest=[slow([Row(0, "Put", "n1", 0, 5, 5, False, False, "")])], slowest_of_all=1))
     assert not re.search(r"https?:|//[a-z]|url\(|@import|fetch\(|XMLHttp|innerHTML|eval\(", content)
-
-
-def test_page_has_every_section_and_its_link() -> None:
-    parsed = ParsedPage(page(report()))
-    ids = {element.attributes["id"] for element in parsed.elements if "id" in element.attributes}
-    assert {id_ for id_, _ in PARTS} <= ids
-    assert [link.attributes["href"] for link in parsed.all("nav")[0:1] and parsed.all("a")][1:] == [
-        f"#{id_}" for id_, _ in PARTS
-    ]
-    for section in parsed.all("section"):
-        assert section.attributes["aria-labelledby"] in ids
-    assert len(ids) == len([element for element in parsed.elements if "id" in element.attributes])
-
-
-def test_page_of_a_cluster_shows_its_figures() -> None:
-    parsed = ParsedPage(page(report()))
-    tiles = dict(zip([dt.text for dt in parsed.all("dt")], [dd.text for dd in parsed.all("dd")], strict=True))
-    assert tiles["requests"] == "2,100counted by the nodes"
-    assert tiles["answered"] == "99.5 %10 unanswered"
-    assert tiles["put strong"] == "2.0 msmedian; p99 3.0 ms"
-    assert tiles["all shards available"] == "98.3 %of 1 min 0 s"
-    assert tiles["node failures"] == "1no planned stops"
-    assert parsed.all("h1")[0].text == "Cluster 01234567, 3 nodes"
-    rows = [row.text for row in parsed.all("tr")]
-    assert any(row.startswith("putstrong99.5 %1,99010OK 1,990 NO_LEADER 10") for row in rows)
-    assert any(row.startswith("n275 %145.0 s15.0 s15.0 s") for row in rows)
 
 
 def test_page_without_cluster_explains_missing_data() -> None:
@@ -213,23 +144,23 @@ def test_page_without_cluster_explains_missing_data() -> None:
     assert "no success rate is shown" in text
     assert "a.jsonl" in text
     assert "uptime" not in text
-    assert "success rate" not in [header.text for header in shown.all("th")]
+    assert "Success rate" not in [header.text for header in shown.all("th")]
 
 
 @pytest.mark.parametrize("asked", [[], ["127.0.0.1:7401"]])
 def test_empty_page_has_placeholder_in_each_section(asked: list[str]) -> None:
     parsed = ParsedPage(page(Report(Sources(AT_MS, queried=asked))))
-    assert len(parsed.all("p", "none")) == 5
+    assert len(parsed.all("div", "empty")) == 4
     assert "nan" not in parsed.all("main")[0].text
 
 
 def test_page_names_unreachable_nodes() -> None:
-    """The header names the node, and the last section gives the reason."""
+    """The findings name the node, and the last section gives the reason."""
     parsed = ParsedPage(
         page(report(sources=Sources(AT_MS, queried=["x"], unreachable={"n3": "connection refused"})))
     )
-    assert "n3 did not respond" in parsed.all("header")[0].text
-    assert "missing: n3connection refused" in parsed.all(id="about")[0].text
+    assert "n3 did not respond" in parsed.all(id="findings")[0].text
+    assert "Missing: n3: connection refused" in parsed.all(id="about")[0].text
 
 
 @pytest.mark.thorough
@@ -253,18 +184,37 @@ def test_waterfall_fades_rows_off_the_critical_path() -> None:
     ]
     parsed = ParsedPage(page(report(slowest=[slow(rows)], slowest_of_all=1)))
     classes = [row.attributes["class"] for row in parsed.all("tr") if row.attributes.get("class")]
-    assert classes == ["d0 whole", "d1", "d1 off"]
-    (write,) = [rect for rect in parsed.all("rect", "s-wal-write") if rect.attributes.get("data-tip") is None]
-    assert (write.attributes["x"], write.attributes["width"]) == ("0%", "60%")
+    assert classes == ["d0", "d1", "d1 off"]
+    (write,) = parsed.all("rect", "s-wal-write")
+    assert (write.attributes["x"], write.attributes["width"]) == ("0.0%", "60.0%")
     assert "∥ append LOST" in parsed.all("table", "waterfall")[0].text
     assert "7 more spans with the least impact are not drawn." in parsed.all("details", "slow")[0].text
 
 
-def test_legend_of_the_timelines_explains_every_kind_of_marker() -> None:
-    """A marker on a timeline has a tooltip, and one in the legend has none."""
-    found = availability()
-    restarted = [replace(node, starts=(AT_MS + 30_000,)) for node in found.nodes]
-    marks = ParsedPage(page(report(availability=replace(found, nodes=restarted)))).all("svg", "mark")
-    drawn = {mark.attributes["class"] for mark in marks if "data-tip" in mark.attributes}
-    explained = {mark.attributes["class"] for mark in marks if "data-tip" not in mark.attributes}
-    assert drawn == explained
+def test_page_has_a_section_for_every_link() -> None:
+    parsed = ParsedPage(page(report()))
+    ids = [element.attributes["id"] for element in parsed.elements if "id" in element.attributes]
+    assert len(ids) == len(set(ids))
+    assert {link.attributes["href"] for link in parsed.all("a")} <= {f"#{id_}" for id_ in ids}
+
+
+def test_page_of_a_cluster_shows_its_figures() -> None:
+    parsed = ParsedPage(page(report()))
+    assert {
+        name.text: value.text for name, value in zip(parsed.all("dt"), parsed.all("dd"), strict=True)
+    } == {
+        "Requests": "2,100",
+        "Answered": "99.5 %",
+        "Traced requests": "20",
+        "All shards available": "98.3 %",
+        "Node failures": "1",
+        "Planned stops": "0",
+    }
+    assert parsed.all("h1")[0].text == "Cluster 01234567, 3 nodes"
+    rows = [row.words for row in parsed.all("tr")]
+    assert "put strong 99.5 % 1,990 10 OK 1,990 NO_LEADER 10" in rows
+    assert any(row.startswith("n2 ") and row.endswith(" 75 % 1 45.0 s 15.0 s 15.0 s") for row in rows)
+    assert [event.words for event in parsed.all("li", "bad") + parsed.all("li", "warning")] == [
+        "22:13:35 n2 failed, and was down for 15.0 s.",
+        "22:13:36 n1 became the leader of shard 0 after 1.0 s: the previous leader failed.",
+    ]

@@ -1,14 +1,12 @@
-"""Tests that the report's colours are unique and distinguishable with colour vision deficiencies."""
+"""Tests that the console's colours are unique and distinguishable with colour vision deficiencies."""
 
 from __future__ import annotations
 
 import itertools
-import math
-import re
 
 import pytest
 
-from kvctl.report import palette
+from kvctl.console import palette
 from kvctl.report.gather import EVENT_NAMES
 from kvctl.traces.format import WAIT_DESCRIPTIONS
 from kvctl.traces.latency import OPERATIONS, STAGES
@@ -88,25 +86,8 @@ def test_every_known_stage_has_unique_colour_and_description() -> None:
 def test_unknown_names_get_fallback_class() -> None:
     """Untrusted names must not end up in a class attribute."""
     assert palette.stage_class('x" onload="') == "s-rest"
-    assert palette.operation_class("evil") == "o-rest"
     assert palette.node_class(["n1"], "n2") == "n-rest"
-    assert palette.operation_class("txn/prepare") == "o-txn"
 
 
-def test_css_defines_every_class_once_per_theme() -> None:
-    """The dark theme applies only to screens, so printed pages are light."""
-    light, dark = palette.css().split("@media screen and (prefers-color-scheme:dark)")
-    for part in (light, dark):
-        names = re.findall(r"^\.([\w-]+)\{--c:#[0-9a-f]{6}\}$", part, re.MULTILINE)
-        assert len(names) == len(set(names))
-        assert {palette.stage_class(stage) for stage in palette.STAGES} <= set(names)
-        assert {"s-rest", "o-put", "o-rest", "n-0", "n-rest"} <= set(names)
-
-
-@pytest.mark.parametrize("theme", ["light", "dark"])
-def test_every_operation_of_a_node_has_its_own_colour(theme: str) -> None:
-    assert {method.label for method in METHODS} | {"watch"} == set(OPERATIONS) == set(palette.OPERATIONS)
-    colours = {**palette.OPERATIONS, "unknown": palette.OPERATION}
-    seen = {name: lab(getattr(colour, theme), "usual") for name, colour in colours.items()}
-    pairs = itertools.combinations(seen, 2)
-    assert [(a, b) for a, b in pairs if math.dist(seen[a], seen[b]) < DIFFERENCE_MIN] == []
+def test_kvctl_knows_every_operation_of_a_node() -> None:
+    assert {method.label for method in METHODS} | {"watch"} == set(OPERATIONS)

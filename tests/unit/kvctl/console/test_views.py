@@ -1,0 +1,149 @@
+"""Tests the view models that the pages against a real cluster do not reach in every case."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import replace
+from importlib.resources import files
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
+from kvctl.availability.fetch import AvailabilityRecords
+from kvctl.console import keys
+from kvctl.console.feed import Reading
+from kvctl.console.latency import Area, analyse
+from kvctl.console.overview import headline_of, nodes_of
+from kvctl.console.rendering import TEMPLATES
+from kvctl.console.traffic import Traffic, point_between
+from kvctl.health import Examination, evaluate_health
+from kvctl.traces.latency import Snapshot
+from kvctl.traces.store import TraceStore
+from tests.support.reports import ParsedPage
+from tests.support.synthetic_traces import slow_put, usual_puts
+
+
+class SortedKeys:
+    """Serves range reads from a list, and counts the keys that it returns."""
+
+    def __init__(self, names: list[bytes]) -> None:
+        self.names = sorted(names)
+        self.returned = 0
+
+    def range_page(self, *, prefix: bytes, start: bytes, limit: int, **_: Any) -> Any:
+        found = [name for name in self.names if name.startswith(prefix) and name >= start]
+        self.returned += len(found[:limit])
+        items = [SimpleNamespace(key=name) for name in found[:limit]]
+        return SimpleNamespace(items=items, next_page_token=b"more" * (len(found) > limit))
+
+
+def test_browsing_lists_every_key_and_folder_once_and_skips_the_content_of_folders() -> None:
+    folders = [b"p/%02d/" % number for number in range(40)]
+    plain = [b"p/", b"p/050", b"p/05.", *(b"p/k%03d" % number for number in range(120))]
+    store: Any = SortedKeys(
+        [b"other", *plain, *(folder + b"%d" % at for folder in folders for at in range(200))]
+    )
+    listed: list[bytes] = []
+    start: bytes | None = b""
+    while start is not None:
+        page = keys.browse(store, b"p/", start, "strong")
+        listed += [entry.key for entry in page.entries]
+        start = page.next_start
+    assert listed == sorted(folders + plain)
+    assert store.returned < len(store.names) / 10
+
+
+@pytest.mark.parametrize(
+    ("value", "kind", "text"),
+    [
+        (b'{"a":[1]}', "JSON", '{\n  "a": [\n    1\n  ]\n}'),
+        (b'{"a":1,"a":2}', "JSON", '{"a":1,"a":2}'),
+        (b"[0.10000000000000000001]", "JSON", "[0.10000000000000000001]"),
+        (b"[" * 5000, "text", "[" * 5000),
+        (b"12", "text", "12"),
+        (b"\xffA", "binary", f"00000000  {'ff 41':47}  .A"),
+    ],
+    ids=["JSON", "repeated name", "long number", "deep", "number", "binary"],
+)
+def test_value_is_shown_without_changing_its_content(value: bytes, kind: str, text: str) -> None:
+    assert keys.shown(value) == (kind, text, False)
+
+
+def test_value_that_a_text_field_would_alter_is_not_edited_as_text() -> None:
+    assert [keys.plain_text(value) for value in (b"a\r\n", b"\0", b"\xff", b"a\n")] == [
+        None,
+        None,
+        None,
+        "a\n",
+    ]
+
+
+def test_selection_is_distinguished_by_user_and_size() -> None:
+    recorded = {"user.name": "importer", "kvnode.request.size": 5000}
+    slow = [
+        replace(span, attributes={**span.attributes, **recorded}) for span in usual_puts(10, 100, slow_put())
+    ]
+    with TraceStore() as store:
+        store.add([*usual_puts(40), *slow])
+        found = analyse(store, {}, Area(min_ms=20), 1)
+    assert found is not None
+    assert [(trait.name, trait.value, trait.share, trait.share_of_others) for trait in found.traits] == [
+        ("size", "4.0 KiB to 16.0 KiB", 1, 0),
+        ("user", "importer", 1, 0),
+    ]
+    assert (found.waits[0]["stage"], found.waits[0]["node"]) == ("fsync", "n2")
+    assert sum(cell.requests for cell in found.heat_map.cells) == 50
+
+
+def test_rates_leave_out_a_node_that_has_restarted() -> None:
+    def sample(at_s: int, started_ms: int, answered: int, failed: int) -> Traffic:
+        answers = [
+            cluster_pb2.AvailabilityResponse(node="n1", at_ms=at_s * 1000),
+            cluster_pb2.AvailabilityResponse(node="n2", at_ms=at_s * 1000, started_ms=started_ms),
+        ]
+        for answer in answers:
+            answer.outcomes.add(operation="put", outcome="OK", count=answered)
+            answer.outcomes.add(operation="put", outcome="NO_LEADER", count=failed)
+        return Traffic(at_s, AvailabilityRecords(answers), Snapshot())
+
+    first = sample(10, 0, 100, 0)
+    assert point_between(first, sample(12, 11_000, 118, 2)) == (12, 10, 1, None, None)
+    assert point_between(first, sample(100, 0, 118, 2)).requests_per_s is None
+
+
+def test_overview_shows_zones_degraded_nodes_and_progress() -> None:
+    names = ["n10", "n2"]
+    topology = cluster_pb2.TopologyResponse(
+        members=[{"name": name} for name in names], shards=[{"replicas": names}]
+    )
+    statuses = {
+        name: cluster_pb2.StatusResponse(node={"name": name, "state": message_pb2.NODE_STATE_ACTIVE})
+        for name in names
+    }
+    statuses["n2"].shards.add(role=kv_pb2.ROLE_LEADER, leader="n2")
+    statuses["n2"].snapshots.add(follower="n10", sent_rows=1, total_rows=4, remaining_ms=3000)
+    statuses["n10"].node.degraded = "its disk is slow"
+    placement = cluster_pb2.NodesResponse(
+        nodes=[{"member": {"name": name}, "zone": "east"} for name in names]
+    )
+    placement.nodes[0].arriving.append(0)
+    examination = Examination(topology, statuses, evaluate_health(topology, statuses))
+    assert headline_of(Reading(examination)).sentence == "n10 is degraded, because its disk is slow."
+    views: Any = TEMPLATES.get_template("cluster_views.html").module
+    nodes = nodes_of(examination, placement)
+    assert [row.words for row in ParsedPage(views.transfers(nodes)).all("tr")[1:]] == [
+        "Shard 0: snapshot from n2 to n10 25 % 3.0 s left",
+        "Shard 0 moves to n10 in progress",
+    ]
+    zone, first, second = (row.words for row in ParsedPage(views.node_table(nodes)).all("tr")[1:])
+    assert (zone, first.split()[0]) == ("Zone east 2 nodes, 1 leader", "n2")
+    assert "Active, degraded its disk is slow" in second
+
+
+def test_browser_libraries_are_unmodified() -> None:
+    vendor = files("kvctl.console") / "static" / "vendor"
+    pinned = dict(reversed(line.split()) for line in (vendor / "SHA256SUMS").read_text().splitlines())
+    libraries = [file for file in vendor.iterdir() if file.name.endswith((".js", ".css"))]
+    assert {file.name: hashlib.sha256(file.read_bytes()).hexdigest() for file in libraries} == pinned
