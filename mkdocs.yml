@@ -48,6 +48,7 @@ nav:
           - Migrate from etcd: etcd_migration.md
       - Observe:
           - Observability: observability.md
+          - The console: console.md
           - Latency: latency.md
           - OpenTelemetry: opentelemetry.md
           - Availability: availability.md

@@ -14,6 +14,7 @@ BENCHMARKS = {
     "compare": "throughput and latency compared with etcd, for docs/performance.md",
     "backup": "backup, restore and disk replacement with a million keys",
     "celery-chord": "the cost of a task in a Celery chord compared with Redis",
+    "console": "the speed of kvctl ui, and its cost for the cluster",
     "curves": "scaling with callers, value size, shards, nodes and keys",
     "degraded": "throughput and latency while one node is slow or half reachable",
     "django-cache": "Django's cache on kvnode compared with Valkey",

@@ -1,7 +1,7 @@
 """Makes the pictures in docs/images/ from real runs of kvctl. Run it with `make pictures` on an idle machine.
 
 The script records `kvctl demo`. It then puts a three-node playground under load, kills and restarts a node,
-and takes pictures of the report and of one trace. The pictures are replaced only if all steps succeed.
+and takes pictures of the console and of one trace. The pictures are replaced only if all steps succeed.
 `make bench` draws the remaining pictures, which are the benchmark charts.
 """
 
@@ -26,18 +26,19 @@ from typing import Any
 from playwright.sync_api import sync_playwright
 
 from kvctl.playground.cluster import Playground, free_base_port
+from tests.support.console import running_console
 from tools.terminal_svg import COLUMNS, Line, animation, still, without_spinners
 
 IMAGES = Path(__file__).resolve().parents[1] / "docs" / "images"
 BROWSERS = ("chromium", "chromium-browser", "google-chrome", "chrome")
 PLAYGROUND = "playground"
 """The playground's directory. It is relative, so that no picture shows a path of this machine."""
-LOAD = "--rate 300 --duration 30s --keys 1000 --no-load --mix read=50,write=25,txn=10,range=10,delete=5"
-KILL_AFTER_S = 12
-DOWN_S = 4
+LOAD = "--rate 300 --duration 60s --keys 1000 --no-load --mix read=50,write=25,txn=10,range=10,delete=5"
+KILL_AFTER_S = 25
+DOWN_S = 5
+PHOTOGRAPH_AFTER_S = 25
 DEMO_ROWS = 30
-PAGE_WIDTH = 1000
-PAGE_SCALE = 1.25
+PAGE_WIDTH = 1200
 
 
 @contextmanager
@@ -84,17 +85,39 @@ def record(arguments: str, directory: Path) -> list[Line]:
     return without_spinners(output)
 
 
-def run_load_with_crash(directory: Path) -> None:
-    """Kill and restart a node under load. Leave report.html and the playground's traces in `directory`."""
+def photograph_console(directory: Path, browser_path: str) -> dict[str, bytes]:
+    """Kill and restart a node under load, and return screenshots of the console by file name.
+
+    The playground's traces stay in `directory`.
+    """
     settings = {"tracing.sample_ratio": 0.05}
-    with Playground.create(directory / PLAYGROUND, 3, free_base_port(3), settings=settings) as playground:
+    with (
+        Playground.create(directory / PLAYGROUND, 3, free_base_port(3), settings=settings) as playground,
+        running_console("--dir", playground.directory) as console,
+        sync_playwright() as playwright,
+        playwright.chromium.launch(executable_path=browser_path) as browser,
+    ):
+        page = browser.new_page(viewport={"width": PAGE_WIDTH, "height": 800})
+
+        def down_to(last: str) -> bytes:
+            bottom = page.locator(last).first.evaluate("element => element.getBoundingClientRect().bottom")
+            clip = {"x": 0, "y": 0, "width": PAGE_WIDTH, "height": bottom}
+            return page.screenshot(full_page=True, clip=clip)
+
+        page.goto(console.url)
+        page.wait_for_selector("#nodes")
         with kvctl(f"bench -d {PLAYGROUND} {LOAD}", directory):
             time.sleep(KILL_AFTER_S)
             playground.kill("n3")
             time.sleep(DOWN_S)
             playground.start("n3")
-        with kvctl(f"report -d {PLAYGROUND} -o report.html", directory):
-            pass
+            time.sleep(PHOTOGRAPH_AFTER_S)
+            pictures = {"console.png": down_to("#timeline .events")}
+        page.click("#shard-lanes summary")
+        page.locator(".bar").evaluate("element => element.hidden = true")
+        pictures["availability.png"] = page.locator("#timeline").screenshot()
+        page.goto(console.address("latency"))
+        return pictures | {"latency.png": down_to("a.request:nth-of-type(2)")}
 
 
 def median_transaction(directory: Path) -> str:
@@ -106,35 +129,16 @@ def median_transaction(directory: Path) -> str:
     return str(requests[len(requests) // 2]["trace_id"])
 
 
-def photograph_report(report: Path, browser_path: str) -> dict[str, bytes]:
-    """Return screenshots of the top of the report and of its availability timelines, by file name."""
-    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=browser_path) as browser:
-        page = browser.new_page(viewport={"width": PAGE_WIDTH, "height": 800}, device_scale_factor=PAGE_SCALE)
-        page.goto(report.as_uri())
-
-        def between(first: str, last: str, margin: int) -> bytes:
-            top = page.locator(first).evaluate("element => element.getBoundingClientRect().top") - margin
-            bottom = page.locator(last).evaluate("element => element.getBoundingClientRect().bottom") + 16
-            clip = {"x": 0, "y": top, "width": PAGE_WIDTH, "height": bottom - top}
-            return page.screenshot(full_page=True, clip=clip)
-
-        return {
-            "report.png": between("nav", "#latency figure", margin=0),
-            "availability.png": between("#availability", "#availability figure", margin=16),
-        }
-
-
 def main() -> None:
     """Make all pictures."""
     browser_path = next(filter(None, map(shutil.which, BROWSERS)), None)
     if browser_path is None:
-        sys.exit("The pictures of the report need Chromium. On Debian, run: apt-get install chromium")
+        sys.exit("The pictures of the console need Chromium. On Debian, run: apt-get install chromium")
     with tempfile.TemporaryDirectory(prefix="kvnode-pictures-") as name:
         directory = Path(name)
         demo = record("demo", directory)
-        run_load_with_crash(directory)
+        pictures = photograph_console(directory, browser_path)
         waterfall = record(f"trace show {median_transaction(directory)[:12]} {PLAYGROUND}", directory)
-        pictures = photograph_report(directory / "report.html", browser_path)
     pictures["demo.svg"] = animation(demo, "A recording of kvctl demo", DEMO_ROWS).encode()
     pictures["waterfall.svg"] = still(waterfall, "The waterfall of a cross-shard transaction").encode()
     for name, content in pictures.items():

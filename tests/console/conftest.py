@@ -25,7 +25,7 @@ def browser() -> Iterator[Browser]:
 
 @pytest.fixture
 def tab(browser: Browser) -> Iterator[Tab]:
-    """Provide a tab, and check afterwards that it had no script error and has loaded nothing from elsewhere."""
+    """Provide a tab, and check afterwards that it has recorded no problem."""
     with browser.new_context() as context:
         opened = Tab(context.new_page())
         yield opened

@@ -171,7 +171,7 @@ def test_activity_names_a_contended_key_and_the_holder_of_a_lock(tab: Tab, share
 def test_latency_names_a_slow_disk_or_link(
     tab: Tab, shared: Setup, fault: str, waits: tuple[str, ...]
 ) -> None:
-    """Two nodes are slow, because a quorum does not wait for one. The page starts with the slowest requests."""
+    """Two nodes are slow, because a quorum does not wait for a single slow node."""
     tab.open(shared.console, "playground")
     for node in ("n1", "n2"):
         tab.click(f"Slow {fault} {node}")

@@ -20,13 +20,16 @@ ABSENT = (
     "kvnode",
     "duckdb",
     "hdrhistogram",
+    "jinja2",
     "lmdb",
     "markupsafe",
     "opentelemetry-sdk",
     "prometheus-client",
     "psutil",
     "pydantic",
+    "starlette",
     "structlog",
+    "uvicorn",
     "uvloop",
 )
 """The distributions that only the server and kvctl need."""

@@ -39,7 +39,8 @@ WINDOWS_S = {"15 min": 900, "1 h": 3600, "1 day": 86_400, "all": None}
 TRACES_FRESH_S = 5
 """Opening the latency page fetches the traces again if they are older."""
 HISTORY_MAX = 20
-COUNT_TIMEOUT_S = 30
+CHANGE_TIMEOUT_S = 30
+"""A change that times out has an unknown outcome, so it gets more time than a query."""
 STATUS_CODES = {ExitCode.NOT_FOUND: 404, ExitCode.USAGE: 400, ExitCode.REFUSED: 403}
 
 
@@ -206,6 +207,7 @@ class Visit:
     def key(self, status: int = 200, rejected: str | None = None) -> Response:
         cluster = self._sources.require_cluster()
         key = self._query["key"]
+        self._url = url("key", self._query)  # After a conflict, the request's URL is that of the change.
         with cluster.client() as client:
             item, is_stale = keys.read_best(
                 lambda level: client.get(key, consistency=level), self._has_leaders()
@@ -247,7 +249,7 @@ class Visit:
             value = Encoding.HEX.decode(text, "the value")
         with self._sources.require_cluster().client() as client:
             try:
-                client.put(key, value, if_revision=self._form.revision())
+                client.put(key, value, if_revision=self._form.revision(), timeout=CHANGE_TIMEOUT_S)
             except CompareFailed:
                 return self.key(409, text)
         return RedirectResponse(url("key", key=key), 303)
@@ -255,7 +257,7 @@ class Visit:
     def confirm_delete(self) -> Response:
         prefix = self._prefix_to_delete()
         with self._sources.require_cluster().client() as client:
-            count = client.count(prefix=prefix, timeout=COUNT_TIMEOUT_S)
+            count = client.count(prefix=prefix, timeout=CHANGE_TIMEOUT_S)
             first = client.range_page(prefix=prefix, limit=5, keys_only=True).items
         return self._page("delete", prefix=prefix, count=count, first=first, deleted=None)
 
@@ -263,13 +265,13 @@ class Visit:
         with self._sources.require_cluster().client() as client:
             if key := self._query["key"]:
                 try:
-                    client.delete(key, if_revision=self._form.revision())
+                    client.delete(key, if_revision=self._form.revision(), timeout=CHANGE_TIMEOUT_S)
                 except CompareFailed:
-                    self._url = url("key", key=key)
                     return self.key(409)
                 return RedirectResponse(url("key", key=key), 303)
             prefix = self._prefix_to_delete()
-            return self._page("delete", prefix=prefix, deleted=client.delete_prefix(prefix))
+            deleted = client.delete_prefix(prefix, timeout=CHANGE_TIMEOUT_S)
+        return self._page("delete", prefix=prefix, deleted=deleted)
 
     def _prefix_to_delete(self) -> bytes:
         if not self._query["prefix"]:

@@ -16,7 +16,9 @@ from kvctl.report.model import SlowRequest
 from kvctl.report.scales import time_step_ms
 from kvctl.trace_sources import Filter, build_filter, notes
 from kvctl.traces.contrast import Trait, distinguishing_traits
+from kvctl.traces.format import describe_wait, join_names
 from kvctl.traces.latency import Snapshot
+from kvctl.traces.node import Node
 from kvctl.traces.read import ReadStatus
 from kvctl.traces.span import Span
 from kvctl.traces.store import TraceStore
@@ -31,6 +33,9 @@ DURATION_NS_MIN = 10_000
 SLOWEST_QUANTILE = 0.9
 """Without a selection, the requests from this quantile on are analysed."""
 LISTED_MAX = 10
+FINDINGS_MAX = 6
+NODE_SHARE_MIN = 0.2
+"""A node is named if it accounts for this fraction of a stage."""
 FILTERS = ("operation", "consistency", "node")
 
 
@@ -116,6 +121,15 @@ class HeatMap:
         return left, top, max(0, width), max(0, percent(log(area.min_ms), 100, *down) - top)
 
 
+class Wait(NamedTuple):
+    """The time that some requests spent in one stage."""
+
+    stage: str
+    description: str
+    mean_ns: float
+    share: float
+
+
 @dataclass(frozen=True, slots=True)
 class Analysis:
     """A heat map, and what the requests in one of its areas have in common."""
@@ -126,8 +140,7 @@ class Analysis:
     """True if the user has selected nothing, so that `area` holds the slowest requests."""
     total: int
     selected: int
-    waits: Sequence[Mapping[str, Any]]
-    """The largest rows of `TraceStore.paths`."""
+    waits: Sequence[Wait]
     traits: Sequence[Trait]
     slowest: Sequence[SlowRequest]
 
@@ -157,12 +170,24 @@ def analyse(store: TraceStore, filters: Mapping[str, str], area: Area, listed_ma
         is_default,
         extent["total"],
         store.count(where, parameters),
-        [row for row in store.paths(where, parameters)[:6] if (row["share"] or 0) >= 0.01],
+        _waits(store.paths(where, parameters))[:FINDINGS_MAX],
         distinguishing_traits(
             store, selection.where, selection.parameters, population.where, population.parameters
-        )[:6],
+        )[:FINDINGS_MAX],
         [gather.slow_request(store, trace, node, rows_max=0) for trace, node in slowest],
     )
+
+
+def _waits(paths: Sequence[Mapping[str, Any]]) -> list[Wait]:
+    """Sum the rows of `TraceStore.paths` by stage, so that a cause that affects all nodes comes first."""
+    waits = []
+    for stage in {row["stage"] for row in paths}:
+        rows = [row for row in paths if row["stage"] == stage]
+        share = sum(row["share"] for row in rows)
+        nodes = [row["node"] for row in rows if row["share"] >= NODE_SHARE_MIN * share]
+        description = describe_wait(stage, join_names(nodes) if nodes else "several nodes")
+        waits.append(Wait(stage, description, sum(row["mean_ns"] for row in rows), share))
+    return sorted((wait for wait in waits if wait.share >= 0.01), key=lambda wait: (-wait.share, wait.stage))
 
 
 def _heat_map(store: TraceStore, population: Filter, from_ms: int, to_ms: int) -> HeatMap:
@@ -220,10 +245,17 @@ def trace_view(store: TraceStore, trace_id: str, span_id: str) -> TraceView:
         node.span.span_id: node.span
         for request in shown
         for node in request.walk()
-        if node.span.node and not node.derived and (node.span.kind == "server" or node.is_operation)
+        if node.span.node
+        and not node.derived
+        and (node.span.kind == "server" or node.is_operation or _is_untraced_call(node))
     }
     participants = sorted(served.values(), key=lambda span: span.start_ns)[: gather.ROWS_MAX]
     return TraceView(trace, [gather.slow_request(store, trace, node) for node in shown], participants)
+
+
+def _is_untraced_call(node: Node) -> bool:
+    """Return True for a call to a transaction's shard that only the coordinator has recorded."""
+    return node.stage == "prepare" and node.span.shard is not None and not node.children
 
 
 def on_critical_path(rows: Sequence[Row]) -> list[bool]:

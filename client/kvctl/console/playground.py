@@ -9,7 +9,7 @@ import time
 import tomllib
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from kvclient import Client, Increment, KvError
 from kvctl.cli.errors import CliError, ExitCode, usage
@@ -20,6 +20,7 @@ from kvctl.remote.faults import FaultClient, disk_fault, link_fault
 from kvctl.remote.store import open_client
 
 LOAD_S_MAX = 600
+LOAD_TIMEOUT_S = 10.0
 LOAD_THREADS = 6
 LOAD_PAUSE_S = 0.03
 KEYS = 500
@@ -52,7 +53,7 @@ class Load:
     """A few threads that repeat one operation until they are stopped, or for `LOAD_S_MAX` seconds."""
 
     def __init__(self, context: Context, operation: Callable[[Client, random.Random], None]) -> None:
-        self._context = context
+        self._context = replace(context, timeout_option_s=LOAD_TIMEOUT_S)
         self._operation = operation
         self._stop = threading.Event()
         self._thread: threading.Thread | None = None
@@ -91,7 +92,7 @@ class Load:
 
 @dataclass(frozen=True, slots=True)
 class NodeControls:
-    """A node of the playground, with the faults that this console has injected into it."""
+    """A node of the playground, with its active faults."""
 
     node: Node
     accepts_faults: bool

@@ -78,9 +78,10 @@ class TrafficMeter:
 
 def point_between(before: Traffic, after: Traffic) -> Point:
     """Return the traffic between two samples, of the nodes that are in both and have not restarted."""
-    if after.at_s - before.at_s > GAP_S_MIN:
-        return Point(after.at_s)
     earlier = {(answer.node, answer.started_ms): answer for answer in before.records.answers}
+    is_comparable = any((answer.node, answer.started_ms) in earlier for answer in after.records.answers)
+    if after.at_s - before.at_s > GAP_S_MIN or not is_comparable:
+        return Point(after.at_s)
     requests_per_s = 0.0
     unanswered_per_s = 0.0
     for answer in after.records.answers:

@@ -109,6 +109,7 @@ class Narrator:
             self._console.print(
                 f"\n[bold green]All {len(self.claims)} claims verified[/] in {self.seconds:.1f} s.\n"
             )
+            self._console.print("To watch a failover in your browser: kvctl cluster up && kvctl ui\n")
             return
         failed = [text for ok, text in self.claims if not ok]
         self._console.print(f"\n[bold red]{len(failed)} of {len(self.claims)} claims failed:[/]")

@@ -23,7 +23,7 @@ document.addEventListener("htmx:beforeSwap", (event) => (byId("offline").hidden 
 for (const name of ["htmx:sendError", "htmx:timeout"]) {
   document.addEventListener(name, () => (byId("offline").hidden = false));
 }
-document.addEventListener("htmx:afterSettle", (event) => event.target.id !== "status" && drawCharts());
+document.addEventListener("htmx:afterSwap", (event) => event.target.id !== "status" && drawCharts());
 
 byId("pause").addEventListener("click", (event) => {
   byId("paused").hidden = !byId("paused").hidden;

@@ -93,7 +93,7 @@ def test_selection_is_distinguished_by_user_and_size() -> None:
         ("size", "4.0 KiB to 16.0 KiB", 1, 0),
         ("user", "importer", 1, 0),
     ]
-    assert (found.waits[0]["stage"], found.waits[0]["node"]) == ("fsync", "n2")
+    assert found.waits[0].description == "waiting for fsync on n2"
     assert sum(cell.requests for cell in found.heat_map.cells) == 50
 
 
