@@ -19,7 +19,13 @@ document.addEventListener("htmx:beforeRequest", (event) => {
   const isFinal = event.target.id === "main" && !("live" in byId("page").dataset);
   if (document.hidden || isFinal || !byId("paused").hidden) event.preventDefault();
 });
-document.addEventListener("htmx:beforeSwap", (event) => (byId("offline").hidden = !event.detail.isError));
+document.addEventListener("htmx:beforeSwap", ({ target, detail }) => {
+  byId("offline").hidden = !detail.isError;
+  // During an outage, a key's page has no editor. That must not discard what the user has typed.
+  const draft = document.querySelector("#edit textarea");
+  const isEdited = draft && draft.value !== draft.defaultValue;
+  if (target.id === "main" && isEdited && !detail.serverResponse.includes('id="edit"')) detail.shouldSwap = false;
+});
 for (const name of ["htmx:sendError", "htmx:timeout"]) {
   document.addEventListener(name, () => (byId("offline").hidden = false));
 }

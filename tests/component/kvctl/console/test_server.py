@@ -27,12 +27,13 @@ def console(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Console]:
 
 
 def loaded(console: Console, page: str) -> str:
-    """Return the text of a page once it has read the traces."""
+    """Open a page, poll it as htmx does until it has read the traces, and return its text."""
 
     def read() -> str:
-        text = ParsedPage(console.get(page).text).all("main")[0].words
+        text = ParsedPage(console.get(page, HX_Request="true").text).all("main")[0].words
         return "" if "Reading the traces" in text else text
 
+    console.get(page)
     return until(read)
 
 

@@ -182,7 +182,7 @@ def test_waterfall_fades_rows_off_the_critical_path() -> None:
         Row(1, "wal_write", "n1", 0, 60, 60, False, False, ""),
         Row(1, "append", "n2", 0, 90, 0, False, True, "LOST"),
     ]
-    parsed = ParsedPage(page(report(slowest=[slow(rows)], slowest_of_all=1)))
+    parsed = ParsedPage(page(report(slowest=[slow(rows)], slowest_of_all=1, availability=None)))
     classes = [row.attributes["class"] for row in parsed.all("tr") if row.attributes.get("class")]
     assert classes == ["d0", "d1", "d1 off"]
     (write,) = parsed.all("rect", "s-wal-write")
