@@ -217,7 +217,11 @@ def test_heat_map_is_selected_by_mouse_and_keyboard_and_leads_to_a_transaction(
     listed = kvctl(shared.cluster, "trace", "list", "--where", "sampled_by=sampled,operation=txn")
     tab.page.fill("[name=id]", next(one["trace_id"] for one in listed["requests"] if one["shard"] is None))
     tab.click("Open")
-    tab.see("txn/prepare", "#participants")
+    tab.see("prepare", "#participants")
+    shards = (
+        tab.page.locator("#participants tr", has_text="prepare").locator("td:nth-child(2)").all_inner_texts()
+    )
+    assert {int(shard) for shard in shards} == {shared.client.locate(key).shard for key in keys}
     tab.check_accessibility()
 
 

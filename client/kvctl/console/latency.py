@@ -242,20 +242,18 @@ def trace_view(store: TraceStore, trace_id: str, span_id: str) -> TraceView:
     requests = sorted(trace.requests() or trace.roots, key=lambda node: node.span.span_id != span_id)
     shown = requests[:LISTED_MAX]
     served = {
-        node.span.span_id: node.span
-        for request in shown
-        for node in request.walk()
-        if node.span.node
-        and not node.derived
-        and (node.span.kind == "server" or node.is_operation or _is_untraced_call(node))
+        node.span.span_id: node.span for request in shown for node in request.walk() if _is_participant(node)
     }
     participants = sorted(served.values(), key=lambda span: span.start_ns)[: gather.ROWS_MAX]
     return TraceView(trace, [gather.slow_request(store, trace, node) for node in shown], participants)
 
 
-def _is_untraced_call(node: Node) -> bool:
-    """Return True for a call to a transaction's shard that only the coordinator has recorded."""
-    return node.stage == "prepare" and node.span.shard is not None and not node.children
+def _is_participant(node: Node) -> bool:
+    """Return True for a call that a node has served, or for a prepare that only its caller has recorded."""
+    span = node.span
+    is_served = span.kind == "server" or bool(span.sampled_by)
+    is_prepare = node.stage == "prepare" and span.shard is not None and not node.children
+    return bool(span.node) and not node.derived and (is_served or is_prepare)
 
 
 def on_critical_path(rows: Sequence[Row]) -> list[bool]:
