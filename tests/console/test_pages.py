@@ -24,7 +24,6 @@ from tests.support.secured import kvctl, secured
 
 MARKUP = "<img src=x onerror=alert(1)>\"'</textarea><script>alert(1)<\\script>{{7*7}}"
 SETTINGS = {
-    "faults.enabled": True,
     "tracing.sample_ratio": 0.2,
     # A node that is not reported as degraded keeps leading, so that its faults show in the traces.
     "failure_detection.degraded_disk_ms": 0,
@@ -60,6 +59,7 @@ def test_overview_shows_a_healthy_cluster_and_its_traffic(tab: Tab, shared: Setu
     tab.see("The cluster is healthy: one node may be stopped without an outage.")
     tab.see("became the leader of shard", "#timeline")
     tab.see("per second", "figure")
+    tab.page.wait_for_function("() => [...charts.values()].every((chart) => chart.data[0].length > 1)")
     assert tab.page.locator("#nodes tbody tr").count() == 3
     assert tab.page.locator(".chart canvas").count() == 3
     tab.check_accessibility()
@@ -173,6 +173,9 @@ def test_latency_names_a_slow_disk_or_link(
 ) -> None:
     """Two nodes are slow, because a quorum does not wait for a single slow node."""
     tab.open(shared.console, "playground")
+    if "needs fault injection" in tab.page.inner_text("#processes"):
+        tab.click("Enable it and restart the nodes")
+    tab.see("The cluster is healthy")
     for node in ("n1", "n2"):
         tab.click(f"Slow {fault} {node}")
         tab.see(f"Heal {node}")
@@ -290,6 +293,10 @@ def test_console_follows_a_failover_and_stays_useful_without_a_majority(tab: Tab
     harness.await_agreement(shared.cluster)
     try:
         tab.open(shared.console, "playground")
+        tab.click("Pause n1")
+        tab.see("n1 does not respond")
+        tab.click("Resume n1")
+        tab.see("The cluster is healthy")
         tab.click("Kill n1")
         tab.see("n1 does not respond, but every shard has a leader.")
         tab.see("n1 failed", "#events")

@@ -102,7 +102,7 @@ class Visit:
             retries = self._is_get and error.code is ExitCode.UNAVAILABLE
             return self._page("error", status, error=error, poll_s=2 if retries else 0)
 
-    def _page(self, template: str, status: int = 200, **values: Any) -> Response:
+    def _page(self, template: str, status: int = 200, /, **values: Any) -> Response:
         sources = self._sources
         common = {"section": self._section, "poll_url": self._url, "poll_s": 0, "sources": sources}
         if cluster := sources.cluster:

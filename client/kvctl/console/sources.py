@@ -48,6 +48,8 @@ class Cluster:
         self._given = context.endpoints
         self._responding: dict[str, str] = {}
         """The address of each member that responded to the last health check."""
+        self._silent: set[str] = set()
+        """The addresses of the other members."""
         self._resources = ExitStack()
         self._client_mutex = threading.Lock()
         self._client: Client | None = None
@@ -66,8 +68,9 @@ class Cluster:
 
     @property
     def endpoints(self) -> list[str]:
-        """The addresses to try. Those that responded come first, so that a paused node delays nothing."""
-        return list(dict.fromkeys([*self._responding.values(), *self._given]))
+        """The addresses to try. Silent members come last, so that a paused node delays nothing."""
+        known = dict.fromkeys([*self._given, *self._responding.values()])
+        return sorted(known, key=self._silent.__contains__)
 
     def admin(self) -> Admin:
         """Return a new admin client, to be used as a context manager."""
@@ -113,6 +116,7 @@ class Cluster:
         self._responding = {
             member.name: member.address for member in topology.members if member.name in statuses
         }
+        self._silent = {member.address for member in topology.members} - set(self._responding.values())
         return found
 
 

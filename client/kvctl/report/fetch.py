@@ -21,7 +21,7 @@ from kvctl.traces.latency import Snapshot, read_latency
 from kvctl.traces.read import ReadStatus, read_live
 from kvctl.traces.store import TraceStore
 
-QUERY_COUNT = 6
+QUERY_COUNT = 5
 
 
 @dataclass(slots=True)
@@ -54,8 +54,8 @@ def fetch_live(endpoints: Sequence[str], timeout_s: float, store: TraceStore) ->
     denials: dict[str, CliError] = {}
     with Admin(endpoints, query_timeout_s) as admin, _record_denial(denials, "status"):
         live.examination = examine(admin, topology)
-    with Admin(endpoints, query_timeout_s) as admin, suppress(CliError):  # This only adds zones and moves.
-        live.placement = admin.nodes()
+        with suppress(CliError):  # This only adds zones and moves.
+            live.placement = admin.nodes()
     with Admin(endpoints, query_timeout_s) as admin, _record_denial(denials, "availability"):
         live.availability = _availability(admin, live.unreachable)
     with Admin(addresses, query_timeout_s) as admin, _record_denial(denials, "latency"):
