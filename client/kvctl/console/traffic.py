@@ -78,21 +78,22 @@ class TrafficMeter:
 
 def point_between(before: Traffic, after: Traffic) -> Point:
     """Return the traffic between two samples, of the nodes that are in both and have not restarted."""
-    earlier = {(answer.node, answer.started_ms): answer for answer in before.records.answers}
-    is_comparable = any((answer.node, answer.started_ms) in earlier for answer in after.records.answers)
-    if after.at_s - before.at_s > GAP_S_MIN or not is_comparable:
+    earlier = {answer.node: answer for answer in before.records.answers}
+    # `started_ms` is derived from the uptime and varies a little, so it cannot identify a process.
+    pairs = [
+        (first, last)
+        for last in after.records.answers
+        if (first := earlier.get(last.node)) and last.started_ms <= first.at_ms < last.at_ms
+    ]
+    if not pairs or after.at_s - before.at_s > GAP_S_MIN:
         return Point(after.at_s)
     requests_per_s = 0.0
     unanswered_per_s = 0.0
-    for answer in after.records.answers:
-        first = earlier.get((answer.node, answer.started_ms))
-        if first is not None and answer.at_ms > first.at_ms:
-            seconds = (answer.at_ms - first.at_ms) / 1000
-            answered, unanswered = (
-                new - old for new, old in zip(_counts(answer), _counts(first), strict=True)
-            )
-            requests_per_s += (answered + unanswered) / seconds
-            unanswered_per_s += unanswered / seconds
+    for first, last in pairs:
+        seconds = (last.at_ms - first.at_ms) / 1000
+        answered, unanswered = (new - old for new, old in zip(_counts(last), _counts(first), strict=True))
+        requests_per_s += (answered + unanswered) / seconds
+        unanswered_per_s += unanswered / seconds
     # A node that missed the earlier sample would contribute everything since its start.
     in_both = {name: node for name, node in after.latency.nodes.items() if name in before.latency.nodes}
     histogram = merged(

@@ -110,6 +110,7 @@ def test_rates_leave_out_a_node_that_has_restarted() -> None:
 
     first = sample(10, 0, 100, 0)
     assert point_between(first, sample(12, 11_000, 118, 2)) == (12, 10, 1, None, None)
+    assert point_between(first, sample(12, 1, 118, 2)).requests_per_s == 20
     assert point_between(first, sample(100, 0, 118, 2)).requests_per_s is None
 
 
