@@ -63,5 +63,6 @@ def running_console(*arguments: object) -> Iterator[Console]:
         finally:
             process.send_signal(signal.SIGTERM)
             errors = process.communicate()[1]
-            print(errors, file=sys.stderr)
+            if "Traceback" in errors:  # The block may have failed too, so an assertion is not enough.
+                print(errors, file=sys.stderr)
     assert "Traceback" not in errors

@@ -125,8 +125,7 @@ class Visit:
 
     def _cluster_views(self) -> dict[str, Any]:
         cluster = self._sources.require_cluster()
-        for feed in (cluster.placement, cluster.traffic, cluster.identity):
-            feed.refresh()
+        cluster.refresh_overview()
         health = cluster.health.read()
         placement = cluster.placement.read(0.1).value
         traffic = cluster.traffic.read(0.1)

@@ -25,7 +25,6 @@ HEADERS = {
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
         "form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
     ),
-    "Cache-Control": "no-store",
     "Cross-Origin-Opener-Policy": "same-origin",
     "Cross-Origin-Resource-Policy": "same-origin",
     "Referrer-Policy": "same-origin",
@@ -47,7 +46,10 @@ class Guard:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         async def send_with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
-                MutableHeaders(scope=message).update(HEADERS)
+                # The path changes at each start, so a cached file is never that of another release.
+                is_static = scope["path"].startswith(f"{self.path}/static/") and message["status"] == 200
+                caching = {"Cache-Control": "private, max-age=86400" if is_static else "no-store"}
+                MutableHeaders(scope=message).update(HEADERS | caching)
             await send(message)
 
         if scope["type"] == "http":

@@ -9,6 +9,7 @@ import uvicorn
 from kvctl.cli.errors import usage
 from kvctl.console.app import create_app
 from kvctl.console.guard import Guard
+from kvctl.console.rendering import TEMPLATES
 from kvctl.console.sources import Sources
 
 HOST = "127.0.0.1"
@@ -27,6 +28,11 @@ class Server:
             ) from None
         # Accepted sockets inherit this. Without it, a body would wait for the delayed ACK of its headers.
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        # The first page then finds its templates compiled and the nodes connected.
+        if sources.cluster is not None:
+            sources.cluster.refresh_overview()
+        for name in ("base", "status", "parts", "cluster_views", "overview"):
+            TEMPLATES.get_template(f"{name}.html")
         guard = Guard(create_app(sources))
         self.url = f"http://{HOST}:{self._socket.getsockname()[1]}/?token={guard.token}"
         config = uvicorn.Config(

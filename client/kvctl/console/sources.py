@@ -72,6 +72,11 @@ class Cluster:
         known = dict.fromkeys([*self._given, *self._responding.values()])
         return sorted(known, key=self._silent.__contains__)
 
+    def refresh_overview(self) -> None:
+        """Start all feeds of the overview together, so that a page waits for them only once."""
+        for feed in (self.health, self.placement, self.traffic, self.identity):
+            feed.refresh()
+
     def admin(self) -> Admin:
         """Return a new admin client, to be used as a context manager."""
         return Admin(self.endpoints, self.context.timeout_s)
