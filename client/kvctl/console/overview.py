@@ -98,8 +98,12 @@ def headline_of(reading: Reading[Examination]) -> Headline:
         )
         return Headline("warning", "At risk", f"{down}, but every shard has a leader.", advice, details)
     first, *rest = details
-    problem, _, advice = first.partition(": ") if re.search(r"\s.*: ", first) else (first, "", "")
-    advice = f"{advice[:1].upper()}{advice[1:]}." if advice else "Stop no other node until this is resolved."
+    # A problem has the form "n1 is full: delete keys", or "n1: its certificate has expired".
+    problem, _, remark = first.partition(": ") if re.search(r"\s.*: ", first) else (first, "", "")
+    advice = f"{remark[:1].upper()}{remark[1:]}. " if remark else ""
+    if any(status.node.degraded for status in successes(reading.value.statuses).values()):
+        advice += "A degraded node gives up its leaderships; check its machine. "
+    advice += "Stop no other node until this is resolved."
     return Headline("warning", "At risk", f"{problem}.", advice, rest)
 
 

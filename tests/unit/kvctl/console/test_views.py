@@ -125,13 +125,17 @@ def test_overview_shows_zones_degraded_nodes_and_progress() -> None:
     }
     statuses["n2"].shards.add(role=kv_pb2.ROLE_LEADER, leader="n2")
     statuses["n2"].snapshots.add(follower="n10", sent_rows=1, total_rows=4, remaining_ms=3000)
-    statuses["n10"].node.degraded = "its disk is slow"
+    statuses["n10"].node.degraded = "its disk is slow: a write takes 1 s"
     placement = cluster_pb2.NodesResponse(
         nodes=[{"member": {"name": name}, "zone": "east"} for name in names]
     )
     placement.nodes[0].arriving.append(0)
     examination = Examination(topology, statuses, evaluate_health(topology, statuses))
-    assert headline_of(Reading(examination)).sentence == "n10 is degraded, because its disk is slow."
+    headline = headline_of(Reading(examination))
+    assert headline.sentence == "n10 is degraded, because its disk is slow."
+    assert headline.advice.startswith(
+        "A write takes 1 s. A degraded node gives up its leaderships; check its"
+    )
     views: Any = TEMPLATES.get_template("cluster_views.html").module
     nodes = nodes_of(examination, placement)
     assert [row.words for row in ParsedPage(views.transfers(nodes)).all("tr")[1:]] == [
