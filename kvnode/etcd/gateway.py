@@ -17,21 +17,23 @@ from grpc import StatusCode
 
 from kvnode.api.auth.authorizer import UNAUTHENTICATED_SIZE_BYTES_MAX
 from kvnode.codec.messages import KeyspaceDescribe, KeyspaceRequest
-from kvnode.errors import KeyspaceError, KvnodeError, PermissionDenied
+from kvnode.errors import KeyspaceError, KvnodeError, OutcomeUnknown, PermissionDenied
 from kvnode.etcd import gateway_json
 from kvnode.etcd.cluster import VERSION
+from kvnode.etcd.calls import embed
 from kvnode.etcd.errors import etcd_status
 from kvnode.etcd.gateway_http import PLAIN_TEXT, Headers, HttpConnection, ProtocolViolation, Request
 from kvnode.etcd.services import AUTHENTICATE, METHODS, EtcdMethod
 from kvnode.etcd.session import Backend, Session
 from kvnode.grpc_status import CODES
 from kvnode.shard.keyspace.history import ACTIVE
+from kvnode.shard.keyspace.kinds import is_logged
 from kvnode.types import Seconds
 
 REQUEST_SIZE_BYTES_MAX: Final = 15 * 1024 * 1024
 """The size of a request's JSON. In base64, the largest value takes 13.4 MiB."""
 RESPONSE_SIZE_BYTES_MAX: Final = 96 * 1024 * 1024
-"""The size of a response before its conversion to JSON. The events of any revision fit."""
+"""The size of a response before its conversion to JSON."""
 REQUEST_TIMEOUT: Final[Seconds] = 30.0
 """The time for the body of a unary request, or for one request of a stream from its first byte."""
 HEALTH_TIMEOUT: Final[Seconds] = 2.0
@@ -102,6 +104,7 @@ class Gateway:
         session = Session(
             self._backend, method.label, connection.auth_context, metadata, connection.peer, sender=connection
         )
+        session.response_size_bytes_max = RESPONSE_SIZE_BYTES_MAX
         connection.add_done_callback(session.release)
         size_bytes_max = UNAUTHENTICATED_SIZE_BYTES_MAX
         if method.path != AUTHENTICATE:
@@ -118,7 +121,16 @@ class Gateway:
         if method.response_streaming:
             await _send_stream(connection, method, method.handler(session, argument))
         else:
-            body = await _render(connection, method, await method.handler(session, argument))
+            response = await method.handler(session, argument)
+            if len(response) > RESPONSE_SIZE_BYTES_MAX and _is_write(method, argument):
+                # The error for a range would tell the client that nothing was deleted (invariant 12).
+                raise OutcomeUnknown(
+                    f"the delete was executed, but its response of {len(response)} bytes exceeds the JSON "
+                    f"gateway's limit of {RESPONSE_SIZE_BYTES_MAX}; leave out prev_kv, or use gRPC",
+                    executed="true",
+                )
+            body = await _render(connection, method, response)
+            del response  # The client may take long to read the body.
             await connection.respond(200, JSON, body)
 
     async def _public_response(self, request: Request) -> tuple[int, Headers, bytes]:
@@ -156,6 +168,10 @@ class Gateway:
         if status.info.state != ACTIVE:
             return "KEYSPACE NOT ACTIVE"
         return "ALARM NOSPACE" if status.is_full else ""
+
+
+def _is_write(method: EtcdMethod, request: bytes) -> bool:
+    return method.field > 0 and is_logged(KeyspaceRequest.decode(embed(b"", method.field, request)))
 
 
 async def _read_request(connection: HttpConnection, method: EtcdMethod, size_bytes_max: int) -> bytes:

@@ -118,6 +118,8 @@ class Session:
     deadline: Seconds | None = None
     sender: Sender | None = None
     """The transport's side of the call, or None if no response is sent to the client."""
+    response_size_bytes_max: int | None = None
+    """The size of the largest response that the transport can send, if it has a limit."""
     _claim: Claim | None = field(default=None, init=False)
 
     def __post_init__(self) -> None:

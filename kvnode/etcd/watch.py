@@ -63,6 +63,8 @@ PROGRESS_POLL_INTERVAL: Final[Seconds] = 0.05
 NO_LEADER_AFTER: Final[Seconds] = 3.0
 """The time without a leader after which a stream ends, if its client has asked for that."""
 FRAGMENT_SIZE_BYTES = 2 * 1024 * 1024
+HEADER_SIZE_BYTES_MAX: Final = 64
+"""The most that the header and the watch id add to the events of a response."""
 UNREAD_REPLIES_MAX: Final = 10_000
 """A stream is closed when its client keeps sending requests while this many replies are unread."""
 
@@ -406,10 +408,17 @@ class WatchStream:
         if batch is None:
             return 0
         budget.left_us -= RESPONSE_US
+        assert batch.changes[-1].kv is not None
+        last = batch.changes[-1].kv.mod_revision
+        size_max = self._session.response_size_bytes_max
+        if size_max and not watch.may_fragment and len(batch.data()) + HEADER_SIZE_BYTES_MAX > size_max:
+            # After any other error, the client would resume at the same revision, and fail again.
+            watch.reader.compacted = last + 1
+            self._on_failed(watch, KeyspaceError(f"revision {last} is too large to send", kind="compacted"))
+            return 0
         watch.is_quiet = False
         revision = self._complete(watch)
-        assert batch.changes[-1].kv is not None
-        watch.sent = batch.changes[-1].kv.mod_revision
+        watch.sent = last
         self._manager.events_sent += batch.earlier_count + len(batch.changes)
         if watch.may_fragment and len(batch.data()) > FRAGMENT_SIZE_BYTES:
             parts = list(_fragments(batch))

@@ -21,6 +21,7 @@ from hypothesis import strategies as st
 from kvapi.v1 import etcd_pb2
 from kvnode.errors import KeyspaceError, Unauthenticated
 from kvnode.etcd import gateway, gateway_http, gateway_json
+from tests.support.http_client import Client
 from tests.support.hypothesis_profile import fuzz
 from tests.support.virtual_time import in_virtual_time
 
@@ -68,38 +69,6 @@ def new_server() -> gateway_http.HttpServer:
     authorizer = SimpleNamespace(authenticate=authenticate, audit_denial=lambda error, peer: error)
     backend: Any = SimpleNamespace(authorizer=authorizer)
     return gateway_http.HttpServer(asyncio.get_running_loop(), gateway.Gateway(backend).serve)
-
-
-class Client(asyncio.Transport):
-    """The server's transport to a client that has sent `data`."""
-
-    def __init__(self, server: gateway_http.HttpServer, data: bytes) -> None:
-        super().__init__()
-        self.received = b""
-        self.is_closed = False
-        self.connection = server.connect("peer", {})
-        self.connection.connection_made(self)
-        self.connection.data_received(data)
-
-    def write(self, data: Any) -> None:
-        self.received += data
-
-    def abort(self) -> None:
-        self.is_closed = True
-
-    def close(self) -> None:
-        self.abort()
-
-    def is_closing(self) -> bool:
-        return self.is_closed
-
-    def get_write_buffer_size(self) -> int:
-        return 0
-
-    def _ignore(self, *_: Any, **__: Any) -> None:
-        pass
-
-    write_eof = pause_reading = resume_reading = set_write_buffer_limits = _ignore
 
 
 def post(body: bytes, path: str = "kv/put", token: str = "good", size: int = 0) -> bytes:

@@ -8,7 +8,7 @@ from typing import Final, Protocol
 
 from kvapi.v1 import kv_pb2
 from kvcommon.key_text import quote_key
-from kvcommon.keyspaces import prefix_of
+from kvcommon.keyspaces import REQUEST_SIZE_BYTES_CEILING, prefix_of
 from kvcommon.lease_ids import MIGRATED_OWNER, OWNER_MAX
 from kvnode import limits
 from kvnode.codec.messages import (
@@ -45,6 +45,10 @@ LEASE_TTL_S_MIN: Final = 2
 """etcd's minimum. It is shorter than an election, but lease time pauses while a shard has no leader."""
 DELETE_EVENT: Final = 1
 """The value of `EtcdEvent.EventType.DELETE`."""
+_DELETION_SIZE_BYTES_MAX: Final = 2 * REQUEST_SIZE_BYTES_CEILING
+"""A snapshot never splits a row, so that of a deletion must not exceed the largest row of the history."""
+_DELETION_WITHOUT_SPACE_BYTES: Final = 64 * 1024
+"""A full store accepts a deletion's row of this size. Any single range fits, and so do 128 usual keys."""
 
 
 class Machine(Protocol):
@@ -186,19 +190,6 @@ class KeyspaceEntry:
     def _defer(self, keyspace: Keyspace, evaluation: Evaluation) -> None:
         """Begin the deletion of the deferred ranges. The request's other writes then join its revision."""
         ranges = evaluation.deferred
-        size_bytes = evaluation.size_bytes
-        if size_bytes > limits.KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX:  # A session could not store it.
-            raise KeyspaceError(
-                f"a response of {size_bytes} bytes is too large to keep during a large delete; nothing was "
-                "written. Delete the range in a separate request",
-                kind="too_much_work",
-            )
-        if size_bytes > SMALL_RESPONSE_SIZE_BYTES and not self._machine.space.take(size_bytes):
-            raise KeyspaceError(
-                f"the store is too full to keep a response of {size_bytes} bytes during a large delete; "
-                "nothing was written. Delete the range in a separate request",
-                kind="too_much_work",
-            )
         written = [write.key for write in evaluation.writes]
         deletion = KeyspaceDeletion(
             index=self._index,
@@ -207,6 +198,28 @@ class KeyspaceEntry:
             start=min([each.start for each in ranges] + written),
             end=max([each.end for each in ranges] + [key + b"\0" for key in written]),
         )
+        response_bytes = evaluation.size_bytes
+        row_bytes = len(deletion.encode()) + len(evaluation.response.encode())
+        if (
+            response_bytes > limits.KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX  # A session could not store it.
+            or row_bytes > _DELETION_SIZE_BYTES_MAX
+        ):
+            raise KeyspaceError(
+                f"the ranges and results of the transaction have {row_bytes} bytes, which is too large to "
+                "keep during a large delete; nothing was written. Split the transaction",
+                kind="too_much_work",
+            )
+        space_bytes = response_bytes if response_bytes > SMALL_RESPONSE_SIZE_BYTES else 0
+        if row_bytes > _DELETION_WITHOUT_SPACE_BYTES:
+            # Each flush writes the row before it frees the previous copy. If that failed, no step could
+            # follow, and the store would stay full (invariant 31).
+            space_bytes += 2 * row_bytes
+        if space_bytes and not self._machine.space.take(space_bytes):
+            raise KeyspaceError(
+                f"the store is too full to keep {row_bytes} bytes of ranges and results during a large "
+                "delete; nothing was written. Split the transaction",
+                kind="too_much_work",
+            )
         self._machine.begin_deletion(keyspace, deletion)
 
     # ---- leases --------------------------------------------------------------------------------------------

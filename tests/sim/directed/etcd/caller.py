@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import AsyncIterator, Coroutine
 from typing import Any, TypeVar
 
@@ -14,6 +15,8 @@ from kvnode.api.client_calls import GrpcioSender
 from kvnode.api.methods import KEYSPACE_METHODS
 from kvnode.errors import KvnodeError
 from kvnode.etcd.errors import grpc_ending
+from kvnode.etcd.gateway import Gateway
+from kvnode.etcd.gateway_http import HttpServer
 from kvnode.etcd.services import METHODS
 from kvnode.etcd.session import REQUIRE_LEADER, Session
 from kvnode.security.audit import Audit
@@ -21,6 +24,7 @@ from kvnode.security.authenticator import Authenticator
 from kvnode.server import build_etcd_backend
 from kvnode.shard.keyspace.history import Keyspace
 from tests.sim.cluster import SimulatedCluster
+from tests.support.http_client import Client
 
 NAME = "apps"
 PREFIX = prefix_of(NAME)
@@ -92,6 +96,14 @@ class Caller:
     async def list(self, **fields: Any) -> Any:
         """Return the response to a range over all keys."""
         return await self.call("Range", **ALL, **fields)
+
+    def post(self, path: str, request: Any) -> Client:
+        """Send a request to the JSON gateway. The response arrives in the client's `received`."""
+        body = json.dumps(request).encode()
+        head = f"POST /v3/{path} HTTP/1.1\r\nHost: x\r\nContent-Length: {len(body)}\r\n\r\n".encode()
+        server = HttpServer(self._backend.loop, Gateway(self._backend).serve)
+        client: Client = self._group.run(Client, server, head + body)
+        return client
 
     def stream(self, name: str, requires_leader: bool = False) -> Stream:
         """Open a bidirectional stream."""

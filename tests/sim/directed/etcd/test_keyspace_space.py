@@ -24,6 +24,7 @@ from tests.sim.directed.etcd.caller import (
     history_rows,
     keyspace_on,
 )
+from tests.support.keyspaces import delete_op, put_op
 
 MIB = 1 << 20
 SMALL = 5 * MIB
@@ -205,6 +206,28 @@ async def test_full_disk_is_emptied_although_the_tombstones_are_larger_than_the_
     await cluster.until(lambda: keyspace_on(cluster).deletion)
     await kv.delete(PREFIX + b"0/9/0".ljust(key_size_bytes), consistency="eventual")
     assert (await delete).deleted == count
+    await await_room(etcd)
+    assert not cluster.nodes["n1"].store.refused_commits
+
+
+@pytest.mark.slow
+@on_simulated_cluster(nodes=1)
+async def test_full_disk_refuses_a_deletion_whose_ranges_do_not_fit(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """Every flush stores the ranges. If it failed, no step could follow, and the store would stay full."""
+    etcd = await on_small_disks(cluster)
+
+    def keys_of(name: bytes) -> list[bytes]:
+        return [(b"%b/%d" % (name, number)).ljust(100) for number in range(128)]
+
+    await fill(lambda name: etcd.call("Txn", success=[put_op(key) for key in keys_of(name)]))
+    missing = [{"request_txn": {"success": [delete_op(key=b"z" * 3_900)] * 60}}] * 6
+    with pytest.raises(EtcdError, match="too full"):
+        await etcd.call("Txn", success=[delete_op(**ALL), *missing])
+    await etcd.call("Txn", success=[delete_op(key=key) for key in keys_of(b"0/0")])
+    etcd.timeout = 30
+    await etcd.call("DeleteRange", **ALL)
     await await_room(etcd)
     assert not cluster.nodes["n1"].store.refused_commits
 

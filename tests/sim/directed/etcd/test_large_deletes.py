@@ -12,7 +12,7 @@ from kvclient import AsyncClient
 from kvnode import limits
 from kvnode.codec.messages import KeyspaceChanges, KeyspaceDeletion
 from kvnode.errors import Overloaded
-from kvnode.etcd import handlers, watcher
+from kvnode.etcd import gateway, handlers, watcher
 from kvnode.etcd import watch as etcd_watch
 from kvnode.membership.unsafe_recovery import force_new_cluster, read_survivor
 from kvnode.runtime.shard_gc import ShardGc
@@ -191,6 +191,52 @@ async def test_watch_that_cannot_hold_the_revision_is_told_to_list_again(
     await etcd.call("DeleteRange", **RANGE)
     response = await watch.next()
     assert (response.canceled, response.compact_revision) == (True, REVISION + 1)
+
+
+JSON_RANGE = {"key": "aw==", "range_end": "bA=="}
+"""`RANGE` in base64."""
+
+
+@on_simulated_cluster(nodes=1)
+async def test_watch_of_the_gateway_that_cannot_carry_the_revision_is_told_to_list_again(
+    cluster: SimulatedCluster, kv: AsyncClient, steps: Steps, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After any other error, its client would resume at the same revision, and fail again."""
+    etcd = await filled(cluster)
+    monkeypatch.setattr(gateway, "RESPONSE_SIZE_BYTES_MAX", 200)
+    watch = etcd.post("watch", {"create_request": {**JSON_RANGE, "start_revision": REVISION}})
+    steps.is_paused = False
+    await etcd.call("DeleteRange", **RANGE)
+    await cluster.until(lambda: b"error" in watch.received or b"canceled" in watch.received)
+    assert b'"compact_revision":"%d"' % (REVISION + 1) in watch.received
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "error"),
+    [
+        ("kv/deleterange", {**JSON_RANGE, "prev_kv": True}, TIMED_OUT),
+        ("kv/txn", {"success": [{"request_delete_range": {**JSON_RANGE, "prev_kv": True}}]}, TIMED_OUT),
+        ("kv/txn", {"success": [{"request_range": JSON_RANGE}]}, "in pages"),
+    ],
+)
+@on_simulated_cluster(nodes=1)
+async def test_gateway_does_not_report_a_delete_with_too_many_deleted_keys_as_refused(
+    cluster: SimulatedCluster,
+    kv: AsyncClient,
+    steps: Steps,
+    monkeypatch: pytest.MonkeyPatch,
+    path: str,
+    body: Any,
+    error: str,
+) -> None:
+    """Invariant 12."""
+    etcd = await filled(cluster)
+    monkeypatch.setattr(gateway, "RESPONSE_SIZE_BYTES_MAX", 200)
+    steps.is_paused = False
+    client = etcd.post(path, body)
+    await cluster.until(lambda: b'"error"' in client.received)
+    assert error.encode() in client.received.partition(b'"error"')[2]
+    assert keyspace_on(cluster).info.keys == (1 if error == TIMED_OUT else len(KEYS) + 1)
 
 
 @pytest.mark.parametrize("fault", ["crash", "partition", "transfer"])

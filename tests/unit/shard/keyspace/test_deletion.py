@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import keyspaces_pb2, replication_pb2
+from kvcommon.keyspaces import REQUEST_SIZE_BYTES_CEILING
 from kvnode import limits
 from kvnode.codec.messages import KeyspaceResponse
 from kvnode.errors import KeyspaceError
@@ -284,6 +285,14 @@ def test_delete_is_refused_if_no_session_could_store_the_other_results(
     monkeypatch.setattr(limits, "KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX", 100)
     with pytest.raises(KeyspaceError, match="too large to keep"):
         m.change(txn={"success": [range_op(**ALL), delete_op(**ALL)]})
+    assert (m.keyspace.deletion, m.keys) == (None, len(KEYS))
+
+
+def test_delete_is_refused_if_no_snapshot_could_carry_its_ranges(m: KeyspaceMachine) -> None:
+    """A range of one key holds that key twice."""
+    deletes = [delete_op(key=bytes(4_000))] * (REQUEST_SIZE_BYTES_CEILING // 4_008)
+    with pytest.raises(KeyspaceError, match="too large to keep"):
+        m.change(txn={"success": [delete_op(**ALL), *deletes]})
     assert (m.keyspace.deletion, m.keys) == (None, len(KEYS))
 
 
