@@ -10,14 +10,14 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
-from kvapi.v1 import kv_pb2
+from kvapi.v1 import keyspaces_pb2, kv_pb2
 from kvnode import limits
 from kvnode.api.admission import AdmissionController, Admitted
 from kvnode.api.batch import Batch
 from kvnode.api.lease_handlers import LeaseHandlers
-from kvnode.api.methods import Method, may_write
+from kvnode.api.methods import KEYSPACES_SERVICE, Method, may_write
 from kvnode.api.validation import kv, lease, txn
 from kvnode.codec.messages import (
     BatchRequest,
@@ -30,6 +30,7 @@ from kvnode.codec.messages import (
     RangeRequest,
     TxnRequest,
 )
+from kvnode.codec.protobuf import Reader
 from kvnode.errors import KvnodeError
 from kvnode.observability.recorder import LONG_POLL
 from kvnode.observability.rpc import RpcInstrumentation, trailers_of
@@ -55,6 +56,8 @@ from kvnode.types import EVENTUAL, STRONG, Seconds
 
 STARTS_PER_ITERATION = 32
 """The limit on clients' requests started per loop iteration, which leaves time for peers and connections."""
+SMALL_REQUEST_PARTS_MAX: Final = 1_024
+"""A keyspace's request with more parts is large. A transaction without nesting has fewer by default."""
 
 
 class KvService:
@@ -78,23 +81,46 @@ class KvService:
         self.responses = ResponseMemory(services.driver.loop)
         self._queue: deque[_Request] = deque()
         self._started_in_iteration = 0
+        self._large_parts = 0
+        """The parts of the keyspaces' large requests that were counted in this loop iteration."""
 
     @property
     def in_flight(self) -> int:
         """The number of admitted requests that have not finished."""
         return self.admission.in_flight
 
-    def admit(self, method: Method, call: Call, user: str) -> bool:
+    def admit(self, method: Method, call: Call, user: str, message: bytes) -> bool:
         """Return True if the node has room for the call, and otherwise fail it. This precedes parsing.
 
         `user` is a user's name, or empty for a peer or an anonymous client. Renewals have their own limit.
         """
         admission = self.admission
-        if method.is_renewal or not admission.should_reject(self.services.driver.time(), user=user):
+        has_room = method.is_renewal or not admission.should_reject(self.services.driver.time(), user=user)
+        if has_room and (not _may_be_large(method, len(message)) or self._admit_parts(message)):
             return True
         call.reject(admission.error, admission.trailers, partial(self._should_shed, method.label))
         self.instrumentation.count_rejected(method.label, admission.error)
         return False
+
+    def _admit_parts(self, message: bytes) -> bool:
+        """Return False for a large request of a keyspace if this iteration has had enough (invariant 15).
+
+        Whatever its limits, a keyspace's request is decoded, authorized and validated up to the ceilings. It
+        does not wait for a turn instead, because its decoded form takes fifty times as much memory.
+        """
+        room = limits.KEYSPACE_REQUEST_PARTS_MAX - self._large_parts
+        reader = Reader(message, max(room, SMALL_REQUEST_PARTS_MAX))
+        parts = reader.measure(keyspaces_pb2.KeyspaceRequest.DESCRIPTOR)
+        if parts <= SMALL_REQUEST_PARTS_MAX:
+            return True
+        is_first = not self._large_parts
+        if is_first:
+            self.services.driver.loop.call_soon(self._reset_large_parts)
+        self._large_parts += parts
+        return is_first or parts <= room  # Only the decoder refuses a request for its own size.
+
+    def _reset_large_parts(self) -> None:
+        self._large_parts = 0
 
     def _should_shed(self, label: str, now: Seconds) -> bool:
         if not self.admission.should_reject(now, is_flood=True):
@@ -130,7 +156,8 @@ class KvService:
         served = _Request(self, call, request, context, admitted)
         call.on_cancel = served.cancel
         # A peer's message is started as a whole, so that a forwarded batch stays a batch.
-        if call.hops or method.is_renewal:
+        # Large requests must not gather in the queue, because `_admit_parts` has counted them already.
+        if call.hops or method.is_renewal or (self._large_parts and _may_be_large(method, size_bytes)):
             served.start()
         else:
             self._start_or_queue(served)
@@ -218,6 +245,10 @@ class KvService:
             services.router.operation if isinstance(request, kv_pb2.OperationRequest) else self._leases.serve
         )
         return CoroutineOperation(services, context, partial(serve, request, context))
+
+
+def _may_be_large(method: Method, size_bytes: int) -> bool:
+    return size_bytes > SMALL_REQUEST_PARTS_MAX and method.service == KEYSPACES_SERVICE  # A part has a byte.
 
 
 def _token_of(request: Any) -> bytes:

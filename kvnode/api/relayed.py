@@ -46,7 +46,7 @@ class RelayedMethods:
         # response to a write if the rules change later.
         call.check_access_rules()
         call.hops = max(call.hops, 1)
-        if self._kv.admit(method, call, ""):
+        if self._kv.admit(method, call, "", message):
             request = method.parse(message)
             call.is_read = not methods.may_write(request)
             self._kv.serve(method, call, request, len(message), "")

@@ -14,6 +14,7 @@ describe an object that takes fifty times as much memory.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any, Final
 
 from google.protobuf.message import DecodeError
@@ -342,6 +343,14 @@ class Reader:
         self._fields_left -= 1
         if self._fields_left < 0:
             raise TooManyParts
+
+    def measure(self, descriptor: Any) -> int:
+        """Return the work of decoding the message, in parts. Counting ends at a fault or the limit."""
+        parts_left = self._parts_left
+        fields_left = self._fields_left
+        with suppress(DecodeError):  # The decoder reports it.
+            self.skim(descriptor, len(self._data), 0)
+        return max(parts_left - self._parts_left, (fields_left - self._fields_left) // FIELDS_PER_PART)
 
     def skim(self, descriptor: Any, end: int, depth: int) -> None:
         """Count the parts of the message that extends to `end`, in any encoding that the library accepts."""

@@ -19,8 +19,8 @@ from kvnode.api.auth.authorizer import UNAUTHENTICATED_SIZE_BYTES_MAX
 from kvnode.codec.messages import KeyspaceDescribe, KeyspaceRequest
 from kvnode.errors import KeyspaceError, KvnodeError, OutcomeUnknown, PermissionDenied
 from kvnode.etcd import gateway_json
-from kvnode.etcd.cluster import VERSION
 from kvnode.etcd.calls import embed
+from kvnode.etcd.cluster import VERSION
 from kvnode.etcd.errors import etcd_status
 from kvnode.etcd.gateway_http import PLAIN_TEXT, Headers, HttpConnection, ProtocolViolation, Request
 from kvnode.etcd.services import AUTHENTICATE, METHODS, EtcdMethod

@@ -155,9 +155,9 @@ class _Writes:
     """
 
     def __init__(self, branch: list[EtcdRequestOp]) -> None:
-        self.puts: dict[bytes, None] = {}
+        self.puts: list[bytes] = []
         self.deletes: list[tuple[bytes, bytes]] = []
-        """The ranges are sorted and disjoint, so that a large transaction is checked quickly."""
+        """Both lists are sorted, and the ranges are disjoint, so that a large check is quick."""
         for operation in branch:
             if (delete := operation.request_delete_range) is not None:
                 self._add_deletes([bounds_of(b"}", delete.key, delete.range_end)])
@@ -166,13 +166,12 @@ class _Writes:
                 # Only one of the two branches runs, so they may write the same keys.
                 success = _Writes(operation.request_txn.success)
                 failure = _Writes(operation.request_txn.failure)
-                for key in {**success.puts, **failure.puts}:
-                    self._add_put(key)
+                self._add_puts(_merged(success.puts, failure.puts, may_repeat=True))
                 self._add_deletes(success.deletes)
                 self._add_deletes(failure.deletes)
         for operation in branch:
             if operation.request_put is not None:
-                self._add_put(operation.request_put.key)
+                self._add_puts([b"}" + operation.request_put.key])
 
     def _add_deletes(self, ranges: list[tuple[bytes, bytes]]) -> None:
         """Merge sorted and disjoint ranges. The longer list is reused, so that nesting adds little work."""
@@ -192,11 +191,36 @@ class _Writes:
             else:
                 deletes[low:high] = [(min(start, deletes[low][0]), max(end, deletes[high - 1][1]))]
 
-    def _add_put(self, key: bytes) -> None:
-        bounded = b"}" + key
-        before = bisect_right(self.deletes, (bounded, b"\xff"))
-        if key in self.puts or (before > 0 and bounded < self.deletes[before - 1][1]):
-            raise KeyspaceError(
-                f"one branch of the transaction writes key {quote_key(key)} twice", kind="duplicate_key"
-            )
-        self.puts[key] = None
+    def _add_puts(self, keys: list[bytes]) -> None:
+        """Add sorted keys. The work depends on the shorter list, so that nesting adds little to it."""
+        deletes = self.deletes
+        if len(keys) > len(deletes):
+            for start, end in deletes:
+                first: int = bisect_left(keys, start)
+                if first < len(keys) and keys[first] < end:
+                    raise _written_twice(keys[first])
+        else:
+            for key in keys:
+                before: int = bisect_right(deletes, (key, b"\xff"))
+                if before > 0 and key < deletes[before - 1][1]:
+                    raise _written_twice(key)
+        self.puts = _merged(self.puts, keys, may_repeat=False)
+
+
+def _merged(first: list[bytes], second: list[bytes], may_repeat: bool) -> list[bytes]:
+    """Insert the shorter of two sorted lists of keys into the longer one, and return that."""
+    is_longer = len(first) > len(second)
+    keys = first if is_longer else second
+    for key in second if is_longer else first:
+        at: int = bisect_left(keys, key)
+        if at == len(keys) or keys[at] != key:
+            keys.insert(at, key)
+        elif not may_repeat:
+            raise _written_twice(key)
+    return keys
+
+
+def _written_twice(key: bytes) -> KeyspaceError:
+    return KeyspaceError(
+        f"one branch of the transaction writes key {quote_key(key[1:])} twice", kind="duplicate_key"
+    )

@@ -63,7 +63,7 @@ class KvGuard:
 
     def _serve(self, caller: Principal, call: ClientCall, message: bytes) -> None:
         user = "" if caller is ANONYMOUS else caller.user
-        if not self._service.admit(self._method, call, user):
+        if not self._service.admit(self._method, call, user, message):
             return
         request = self._method.parse(message)
         # Only the access policy may fill this field, which goes into the log without validation.

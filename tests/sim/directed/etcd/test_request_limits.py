@@ -112,6 +112,29 @@ def test_limit_above_the_ceiling_is_refused(wanted: dict[str, int]) -> None:
     in_cluster(test)
 
 
+@pytest.mark.parametrize(
+    ("other", "is_duplicate"),
+    [
+        (put_op(b"1"), True),
+        (put_op(b"4"), False),
+        (delete_op(key=b"3"), True),
+        (delete_op(key=b"10", range_end=b"2"), False),
+    ],
+)
+def test_puts_of_both_nested_branches_are_checked_against_their_parent(
+    other: Any, is_duplicate: bool
+) -> None:
+    async def test(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+        etcd = await create(cluster)
+        operations = [{"request_txn": {"success": puts(2), "failure": puts(4)}}, other]
+        if is_duplicate:
+            assert "duplicate key" in await refusal(etcd, "Txn", success=operations)
+        else:
+            await etcd.call("Txn", success=operations)
+
+    in_cluster(test)
+
+
 @pytest.mark.parametrize(("key", "is_deleted"), [(b"a", False), (b"b", True), (b"f1", True), (b"g", False)])
 def test_put_is_checked_against_the_overlapping_deletes_of_nested_transactions(
     key: bytes, is_deleted: bool

@@ -128,6 +128,25 @@ async def test_long_lists_of_leases_and_their_keys_take_turns(
         await etcd.call("LeaseTimeToLive", ID=1, keys=True)
 
 
+@pytest.mark.parametrize("count", [10_000, 30_000], ids=["decoded", "too many parts"])
+@on_simulated_cluster(nodes=1)
+async def test_one_iteration_decodes_few_large_etcd_transactions(
+    cluster: SimulatedCluster, kv: AsyncClient, count: int
+) -> None:
+    """A node decodes and validates up to the ceilings, even for a keyspace with the default limits."""
+    etcd = await create(cluster)
+    large = [put_op(b"k", b"")] * count
+    usual = [put_op(b"%03d" % number) for number in range(128)]
+    calls = [etcd.call("Txn", success=large) for _ in range(4)]
+    calls.append(etcd.call("Txn", compare=[{"key": b"x"}] * 128, success=usual, failure=usual))
+    *errors, response = await asyncio.gather(*calls, return_exceptions=True)
+    decoded = [error for error in errors if "too many requests" not in str(error)]
+    assert len(decoded) == max(1, limits.KEYSPACE_REQUEST_PARTS_MAX // (2 * count))
+    assert not isinstance(response, BaseException)
+    with pytest.raises(EtcdError, match="too many operations"):
+        await etcd.call("Txn", success=large)
+
+
 async def iterations_with_work(cluster: SimulatedCluster, calls: Awaitable[Any]) -> int:
     """Return the number of iterations in which n1 has used up its budget for waiting requests."""
     queue = cluster.node("n1").kv.services.work_queue
