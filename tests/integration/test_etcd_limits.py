@@ -111,15 +111,20 @@ def test_largest_value_has_no_text_and_fits_into_any_batch(pair: Playground) -> 
                 assert (item.value == value, len(item.value_text)) == (True, 0)
 
 
-def test_migration_copies_a_delete_that_is_too_much_work_for_one_entry(pair: Playground) -> None:
-    with start_etcd(*CEILINGS) as source, EtcdClient(source) as etcd:
+def test_migration_copies_a_delete_that_is_too_much_work_for_one_entry() -> None:
+    with (
+        start_cluster(1, SETTINGS, shards=1, etcd=True) as cluster,
+        start_etcd(*CEILINGS) as source,
+        EtcdClient(source) as etcd,
+    ):
+        kvctl(cluster, "etcd", "drop", KEYSPACE, "--yes")
         for seed in range(3):
             etcd.call("Put", key=b"%d" % seed, value=largest(seed))
-        kvctl(pair, "etcd", "follow", "--once", "copied", "--from", source)
+        kvctl(cluster, "etcd", "follow", "--once", KEYSPACE, "--from", source)
         etcd.call("Put", key=b"before")
         etcd.call("DeleteRange", **ALL)
         etcd.call("Txn", success=[put_op(b"after"), put_op(b"last")])
-        kvctl(pair, "etcd", "promote", "copied", "--from", source)
+        kvctl(cluster, "etcd", "promote", KEYSPACE, "--from", source)
 
 
 def test_migrated_largest_value_survives_snapshot_restart_and_backup(tmp_path: Path) -> None:
@@ -156,7 +161,7 @@ def test_migrated_largest_value_survives_snapshot_restart_and_backup(tmp_path: P
 
 def test_node_with_tls_accepts_the_largest_value_of_a_migration(tmp_path: Path) -> None:
     """With TLS, the node limits the size of a message by its caller and its method."""
-    cluster = create_cluster(tmp_path / "cluster", 1, 1, secured.SETTINGS, "kvwire")
+    cluster = create_cluster(tmp_path / "cluster", 1, 1, secured.SETTINGS, "kvwire", etcd=True)
     with as_admin(certify(cluster)), cluster, start_etcd(*CEILINGS) as source, EtcdClient(source) as etcd:
         etcd.call("Put", key=KEY, value=largest(0))
         kvctl(cluster, "etcd", "follow", "--once", KEYSPACE, "--from", source)
