@@ -25,27 +25,25 @@ done
 
 
 @pytest.fixture(scope="module")
-def plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
-    """Run one control plane for the tests of a file."""
+def without_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
+    """Run a control plane on which no pod runs."""
     if reason := skip_reason():
         pytest.skip(f"cannot create a sandbox: {reason}")
-    with start_control_plane(tmp_path_factory.mktemp("control-plane")) as started:
-        yield started
+    with start_control_plane(tmp_path_factory.mktemp("control-plane")) as plane:
+        yield plane
 
 
-@pytest.fixture(scope="session")
-def images(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return the directory with the node's images."""
-    if reason := node.skip_reason():
+@pytest.fixture(scope="package")
+def with_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
+    """Run one control plane with a node for all tests that need pods."""
+    if reason := skip_reason() or node.skip_reason():
         pytest.skip(f"cannot run a Kubernetes node: {reason}")
-    return image_archives(tmp_path_factory.mktemp("images"))
-
-
-@pytest.fixture(scope="module")
-def with_node(images: Path, plane: ControlPlane, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Add a node to the file's control plane. Without this fixture, no pod runs."""
-    with node.start_node(plane, images, tmp_path_factory.mktemp("node")):
-        yield
+    images = image_archives(tmp_path_factory.mktemp("images"))
+    with (
+        start_control_plane(tmp_path_factory.mktemp("control-plane")) as plane,
+        node.start_node(plane, images, tmp_path_factory.mktemp("node")),
+    ):
+        yield plane
 
 
 @pytest.fixture
@@ -55,12 +53,12 @@ def namespace() -> str:
 
 
 @pytest.fixture
-def workstation(
-    plane: ControlPlane, namespace: str, tmp_path: Path, request: pytest.FixtureRequest
-) -> Iterator[Workstation]:
+def workstation(namespace: str, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Workstation]:
     """Provide a shell for the namespace. If pods can run, print their state at the end and stop them."""
+    has_node = "with_node" in request.fixturenames
+    plane = request.getfixturevalue("with_node" if has_node else "without_node")
     workstation = Workstation(plane, namespace, tmp_path)
     yield workstation
-    if "with_node" in request.fixturenames:
+    if has_node:
         print(workstation.attempt(DIAGNOSIS)[1])
-        workstation.run("kubectl delete statefulsets,deployments,jobs --all --wait=false")
+        workstation.run("kubectl delete sts,deploy,cronjobs,jobs,pods --all --grace-period 1 --wait=false")

@@ -124,6 +124,7 @@ class ControlPlane:
         else:
             self.request("POST", "/api/v1/namespaces", {"metadata": {"name": name, "labels": labels}})
         self.wait_for(f"/api/v1/namespaces/{name}/serviceaccounts/default")
+        self.wait_for(f"/api/v1/namespaces/{name}/configmaps/kube-root-ca.crt")
 
     def wait_for(self, path: str) -> None:
         """Wait until a GET request succeeds."""
@@ -166,7 +167,7 @@ def start_control_plane(directory: Path) -> Iterator[ControlPlane]:
             serialization.NoEncryption(),
         )
         (directory / "accounts.key").write_bytes(key)
-        start("etcd", "--data-dir=etcd", "--listen-peer-urls=http://127.0.0.1:2380")
+        start("etcd", "--data-dir=etcd", "--listen-peer-urls=http://127.0.0.1:2380", "--unsafe-no-fsync")
         start(
             "kube-apiserver",
             "--etcd-servers=http://127.0.0.1:2379",

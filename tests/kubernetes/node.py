@@ -22,7 +22,7 @@ from tests.systemd.sandbox.network import OWN_ADDRESS, PREFIX
 
 CGROUPS = Path("/sys/fs/cgroup")
 CGROUP_PREFIX = "kvnode-kubernetes-"
-VOLUMES = 24
+VOLUMES = 40
 VOLUME_SIZE_BYTES = 256 << 20
 ZONE = "zone-a"
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import subprocess
 import tomllib
@@ -11,10 +12,13 @@ from typing import Any
 
 import pytest
 import yaml
+from pyrage.x25519 import Identity
 
+from kvcommon.keyspaces import REQUEST_SIZE_BYTES_CEILING, TXN_OPERATIONS_CEILING
+from kvctl.cli.errors import ExitCode
 from kvnode import __version__
 from kvnode.config.settings import Config
-from tests.kubernetes.control_plane import CHART, Object, tool
+from tests.kubernetes.control_plane import CHART, Object, tool, until
 from tests.kubernetes.workstation import RESTRICTED, Workstation
 from tests.support.programs import program
 from tests.support.source_files import ROOT
@@ -34,8 +38,10 @@ VARIANTS: dict[str, Object] = {
         "config": None,
         "keyspaces": None,
         "extraVolumeMounts": None,
-        "backup": {"enabled": True, "existingClaim": "backups"},
-        "restore": {"claim": "backups", "file": "monday.kvb"},
+        "roles": None,
+        "users": None,
+        "backup": {"enabled": True, "existingClaim": "2026"},
+        "restore": {"claim": "2026", "file": "monday.kvb"},
     },
     "everything": {
         "replicas": 12,
@@ -74,16 +80,17 @@ VARIANTS: dict[str, Object] = {
         "podLabels": {"team": "shop"},
         "backup": {
             "enabled": True,
-            "credentialsSecret": "backup",
+            "credentialsSecret": "on",
             "url": "s3://backups/orders/",
             "storeSecret": "store",
-            "encryptTo": ["age1first", "age1second"],
+            "encryptTo": [str(Identity.generate().to_public()) for _ in range(2)],
         },
         "restore": {"url": "s3://backups/old/", "identitySecret": "key"},
         "prometheusRule": {"enabled": True, "backupAgeHoursMax": 2, "labels": {"release": "prometheus"}},
         "serviceMonitor": {"enabled": True, "labels": {"release": "prometheus"}},
     },
 }
+UNCHECKED = "orders deploy/helm/kvnode --set jobs.checkSettings=false,jobs.requireHealthy=false"
 LONGEST_RELEASE = "r" * 38
 APPLY = "kubectl create --dry-run=server --validate=strict --warnings-as-errors --filename -"
 
@@ -204,7 +211,15 @@ def test_service_monitor_selects_only_the_headless_service_and_sets_the_job_of_t
         ({"keyspaces": {"a": {"port": 9401}}}, "the same port as the metrics"),
         ({"keyspaces": {"a": {"port": 2379, "access": "anyone"}}}, "tlsSecret"),
         ({"users": {"a": {"roles": ["admin"], "passwordSecret": "a"}}}, "cannot have a password"),
-        ({"backup": {"encryptTo": ["AGE-SECRET-KEY-1"]}}, "/backup/encryptTo"),
+        ({"users": {"a": {"roles": ["admin", "typo"]}}}, "the unknown role typo"),
+        ({"users": {"admin": {"roles": ["admin"]}}}, "built in"),
+        ({"roles": {"admin": {}}}, "built in"),
+        ({"keyspaces": {"a": {"port": 2379, "options": {"history": "1h"}}}}, "'history' not allowed"),
+        ({"keyspaces": {"a": {"port": 2379, "options": {"history-age": "1y"}}}}, "options/history-age"),
+        ({"config": {"etcd.listen": {"a": "0.0.0.0:2379"}}}, "is not the name of a section"),
+        ({"config": {"etcd": {"listen.a": "0.0.0.0:2379"}}}, "is not the name of a section"),
+        ({"backup": {"encryptTo": ["age1truncated"]}}, "not a public key"),
+        ({"backup": {"url": "https://store/backups/"}}, "backup.url is not of the form"),
         ({"prometheusRule": {"enabled": True}}, "set serviceMonitor.enabled"),
         ({"restore": {"file": "monday.kvb"}}, "restore.file needs restore.claim"),
         ({"restore": {"file": "monday.kvb", "claim": "a", "url": "s3://a/b"}}, "exclude each other"),
@@ -212,6 +227,96 @@ def test_service_monitor_selects_only_the_headless_service_and_sets_the_job_of_t
 )
 def test_unsafe_values_are_refused(values: Object, message: str) -> None:
     assert message in helm("template", "orders", values=values).stderr
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"config": {"tracing": {"otlp_headers": "authorization=hunter2"}}},
+        {"config": {"tracing": {"otlp_endpoint": "https://user:hunter2@collector"}}},
+        {"backup": {"url": "s3://user:hunter2@backups/orders/"}},
+        {"restore": {"url": "s3://backups/orders/?key=hunter2"}},
+        {"backup": {"encryptTo": ["AGE-SECRET-KEY-hunter2"]}},
+    ],
+)
+def test_credentials_in_values_are_refused_without_being_printed(values: Object) -> None:
+    done = helm("template", "orders", values=values)
+    assert "checks.yaml" in done.stderr
+    assert "hunter2" not in done.stdout + done.stderr
+
+
+def test_schema_has_the_limits_of_a_keyspace() -> None:
+    keyspace = json.loads((CHART / "values.schema.json").read_text())["properties"]["keyspaces"]
+    options = keyspace["additionalProperties"]["properties"]["options"]["properties"]
+    assert options["max-txn-ops"]["maximum"] == TXN_OPERATIONS_CEILING
+    assert options["max-request-bytes"]["maximum"] == REQUEST_SIZE_BYTES_CEILING
+
+
+def test_releases_in_a_namespace_with_the_longest_name_have_different_cluster_ids() -> None:
+    outputs = [helm("template", name, "--namespace", "n" * 63, values={}).stdout for name in ("a", "b")]
+    (first,), (second,) = (re.findall(r'^ *id = "(.{63})"$', output, re.MULTILINE) for output in outputs)
+    assert first != second
+
+
+@pytest.mark.parametrize("code", [ExitCode.UNAVAILABLE, ExitCode.OUTCOME_UNKNOWN, ExitCode.REFUSED])
+def test_declarations_wait_only_for_an_unavailable_cluster(code: ExitCode, tmp_path: Path) -> None:
+    """The substitute for kvctl fails the first attempt to set the password, and keeps the second's input."""
+    (job,) = (item for item in render(VARIANTS["everything"], "Job") if "declare" in item["metadata"]["name"])
+    (container,) = job["spec"]["template"]["spec"]["containers"]
+    (variable,) = (item["name"] for item in container["env"] if "valueFrom" in item)
+    script = f'[ "$2" = password ] || exit 0; mkdir tried && exit {code.value}; cat > password'
+    (tmp_path / "kvctl").write_text(f"#!/bin/sh\n{script}\n")
+    (tmp_path / "kvctl").chmod(0o755)
+    password = " -n \\t %s *\n"
+    environment = {"PATH": f"{tmp_path}:{os.defpath}", variable: password}
+    done = subprocess.run(container["command"], cwd=tmp_path, env=environment, timeout=120)
+    if code is ExitCode.REFUSED:
+        assert done.returncode == code
+    else:
+        assert (done.returncode, (tmp_path / "password").read_text()) == (0, password)
+
+
+def test_removed_values_leave_nothing_in_the_pods(workstation: Workstation) -> None:
+    def template() -> Any:
+        return workstation.objects("statefulsets", "apis/apps/v1")["orders-kvnode"]["spec"]["template"]
+
+    kept = ("cluster", "tls", "persistence", "replicas")
+    values = {name: value for name, value in VARIANTS["everything"].items() if name not in kept}
+    (workstation.directory / "values.json").write_text(json.dumps(values))
+    workstation.run(f"helm install {UNCHECKED}")
+    before = template()
+    upgrade = f"helm upgrade {UNCHECKED} --reset-then-reuse-values"
+    workstation.run(f"{upgrade} --values values.json")
+    assert template() != before
+    workstation.run(f"{upgrade} --set {','.join(f'{name}=null' for name in values)}")
+    assert template() == before
+
+
+def test_upgrade_stops_the_unfinished_jobs_of_a_failed_upgrade(workstation: Workstation) -> None:
+    def jobs() -> set[str]:
+        return set(workstation.objects("jobs", "apis/batch/v1"))
+
+    workstation.run(f"helm install {UNCHECKED}")
+    upgrade = f"helm upgrade {UNCHECKED},replicas=4,roles.app.read"
+    workstation.fail(f"{upgrade}={{all}} --wait --timeout 1s")
+    outdated = jobs()
+    workstation.run(f"{upgrade}={{less}}")
+    assert len(outdated) == len(jobs()) == 2
+    assert not outdated & jobs()
+
+
+def test_missing_secret_of_a_job_fails_the_upgrade_or_the_restore(workstation: Workstation) -> None:
+    chart = "orders deploy/helm/kvnode --set"
+    workstation.run("kubectl create secret generic wrong --from-literal other=value")
+    restore = f"helm install --timeout 1s {chart} restore.url=s3://backups/a,restore.identitySecret=wrong"
+    assert "wrong has no key identity" in workstation.fail(restore)
+    workstation.run(f"helm install {chart} users.a/b.roles={{admin}},users.a/b.passwordSecret=later")
+    for values, message in (
+        ("users.a/b.roles={admin},users.a/b.passwordSecret=wrong", "wrong has no key password"),
+        ("backup.enabled=true,backup.storeSecret=missing", "missing does not exist"),
+        ("backup.enabled=true,backup.credentialsSecret=missing", "missing does not exist"),
+    ):
+        assert message in workstation.fail(f"helm upgrade --timeout 1s {chart} {values}")
 
 
 def test_upgrade_cannot_change_a_fixed_value(workstation: Workstation) -> None:
@@ -225,7 +330,7 @@ def test_cluster_that_is_down_can_be_reconfigured_which_stops_an_unfinished_remo
     workstation: Workstation,
 ) -> None:
     """No pod runs in this test, so every hook that needs one times out, and its job stays active."""
-    chart = "orders deploy/helm/kvnode --set jobs.checkSettings=false,jobs.requireHealthy=false,replicas"
+    chart = f"{UNCHECKED},replicas"
     deadlines = "kubectl get jobs --output jsonpath={..activeDeadlineSeconds}"
     workstation.run(f"helm install {chart}=4")
     for change in (
@@ -233,7 +338,10 @@ def test_cluster_that_is_down_can_be_reconfigured_which_stops_an_unfinished_remo
         f"helm upgrade {chart}=4,config.log.level=debug; kubectl scale sts orders-kvnode --replicas 3",
         f"helm uninstall orders; helm install {chart}=4",
     ):
-        assert "pre-upgrade hooks failed" in workstation.fail(f"helm upgrade {chart}=3 --timeout 1s")
+        # On a busy machine, Helm may time out at an earlier hook.
+        until(
+            lambda: "sync-members" in workstation.fail(f"helm upgrade {chart}=3 --timeout 1s"), "the removal"
+        )
         assert workstation.run(deadlines) == "3660"
         workstation.run(change)
         assert "sync-members" not in workstation.run("kubectl get jobs")

@@ -11,11 +11,12 @@ from tests.kubernetes.cert_manager import issue_certificates
 from tests.kubernetes.control_plane import ApiError, until
 from tests.kubernetes.images import IMAGE
 from tests.kubernetes.node import ZONE
-from tests.kubernetes.workstation import RESTRICTED, Workstation
+from tests.kubernetes.workstation import PATIENT_KVCTL, RESTRICTED, Workstation
+from tests.support.cluster import STABLE_LEADERS
 
 pytestmark = [pytest.mark.timeout(1800), pytest.mark.usefixtures("with_node")]
 
-KVCTL = "kubectl exec deploy/kvnode-admin -- kvctl"
+KVCTL = f"kubectl exec deploy/kvnode-admin -- {PATIENT_KVCTL}"
 SELECTOR = "--selector app.kubernetes.io/component=node"
 
 
@@ -62,15 +63,16 @@ def test_cluster_survives_restart_of_all_pods_and_is_never_bootstrapped_twice(
     workstation.run(f"{uninstall}; {install}")
     until(lambda: "has no certificate yet" in workstation.log("kvnode-0"), "the advice")
     issue_all_certificates(workstation, "kvnode-3-tls")
-    workstation.run(f"kubectl rollout status statefulset/kvnode; {KVCTL} put greeting hello --timeout 60")
+    workstation.run("kubectl rollout status statefulset/kvnode; kubectl rollout status deploy/kvnode-admin")
+    workstation.run(f"{KVCTL} put greeting hello")
 
     # A pod from `kubectl scale` waits, and the upgrade that it asks for restarts no pod.
     workstation.run("kubectl scale statefulset kvnode --replicas 5")
     until(lambda: "run helm upgrade with --set replicas=5" in workstation.log("kvnode-4"), "the advice")
     before = workstation.nodes()
-    workstation.run("helm upgrade kvnode deploy/helm/kvnode --reuse-values --set replicas=5")
+    workstation.run("helm upgrade kvnode deploy/helm/kvnode --reset-then-reuse-values --set replicas=5")
     issue_all_certificates(workstation, "kvnode-4-tls")
-    workstation.run(f"kubectl rollout status statefulset/kvnode; {KVCTL} health --wait 120")
+    workstation.run(f"kubectl rollout status statefulset/kvnode; {KVCTL} health --wait 240")
     assert workstation.nodes() == before
 
     # kubectl can miss the deletion of a pod that is created again at once, and would then wait forever.
@@ -80,7 +82,7 @@ def test_cluster_survives_restart_of_all_pods_and_is_never_bootstrapped_twice(
         lambda: sum(pod.is_ready and pod.uid not in old for pod in workstation.nodes().values()) == 5,
         "all pods to be ready",
     )
-    assert workstation.run(f"{KVCTL} get greeting --timeout 60") == "hello\n"
+    assert workstation.run(f"{KVCTL} get greeting") == "hello\n"
 
     # All bootstrap members lose their volumes while the other nodes are down.
     workstation.run("kubectl scale statefulset kvnode --replicas 0")
@@ -128,7 +130,7 @@ def test_pods_get_their_zone_their_extras_and_the_certificates_of_a_keyspace(
     workstation.run(
         """
         kubectl rollout status statefulset/kvnode
-        helm upgrade kvnode deploy/helm/kvnode --reuse-values --wait --wait-for-jobs
+        helm upgrade kvnode deploy/helm/kvnode --reset-then-reuse-values --wait --wait-for-jobs
         kubectl exec kvnode-0 --container beside -- test -e /shared/spans/all.json
         kubectl get secret kvnode-admin-tls --output 'jsonpath={.data.ca\\.crt}' | base64 --decode > ca.crt
         """
@@ -146,20 +148,26 @@ def test_pods_get_their_zone_their_extras_and_the_certificates_of_a_keyspace(
 
 def test_full_disks_keep_the_pods_ready_and_can_be_backed_up_to_a_volume(workstation: Workstation) -> None:
     install = "helm install kvnode deploy/helm/kvnode --wait --set tls.mode=none"
+    # Nodes without disk space cannot elect a leader, so a stalled process must not cause an election.
+    stable = ",".join(f"config.{name}={value}" for name, value in STABLE_LEADERS.items())
     # These commands reach the cluster as a new client does, through the service of the ready pods.
-    kvctl = f"{KVCTL} --endpoints kvnode:7401 --timeout 60"
+    kvctl = f"{KVCTL} --endpoints kvnode:7401"
     workstation.run(
         f"""
-        {install},backup.enabled=true,config.faults.enabled=true
-        {KVCTL} put kept hello --timeout 60
+        {install},backup.enabled=true,config.faults.enabled=true,{stable}
+        {KVCTL} put kept hello
         {KVCTL} put deleted hello
+        for n in 0 1; do {KVCTL} node cordon kvnode-$n --wait 240; done
         for n in 0 1 2; do kubectl exec kvnode-$n -- sh -c '! cat /dev/zero > /var/lib/kvnode/filler'; done
         """
     )
-    until(lambda: "is full" in workstation.attempt(f"{KVCTL} put refused hello")[1], "full stores")
+    put = f"{KVCTL} put refused {'x' * 100_000}"  # A small value would fit into the stores' free pages.
+    until(lambda: "is full" in workstation.attempt(put)[1], "full stores")
     assert workstation.run(f"{kvctl} del deleted").startswith("deleted")
 
-    # Without space even for the WAL, the nodes only serve reads.
+    # Without space even for the WAL, the nodes only serve reads. That needs leaders that have committed an
+    # entry of their term, which the range shows. The last node leads all shards, so none changes its leader.
+    workstation.run(f"{KVCTL} range --count")
     workstation.run(f"for n in 0 1 2; do {KVCTL} fault disk kvnode-$n --full --for 3600; done")
     until(lambda: workstation.attempt(f"{KVCTL} health")[1].count("out of disk space") == 3, "full disks")
     workstation.run(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -11,14 +12,14 @@ from pathlib import Path
 import pytest
 
 from tests.kubernetes.control_plane import ApiError, Object, until
-from tests.kubernetes.workstation import Pod, Workstation
+from tests.kubernetes.workstation import PATIENT_KVCTL, Pod, Workstation
 from tests.support.doc_commands import blocks, difference
 from tests.support.s3 import S3Server, start_s3
 from tests.support.source_files import ROOT
 from tests.systemd.sandbox.network import OWN_ADDRESS
 
-UPGRADE = "helm upgrade orders deploy/helm/kvnode --reuse-values"
-KVCTL = "kubectl exec deploy/orders-kvnode-admin -- kvctl"
+UPGRADE = "helm upgrade orders deploy/helm/kvnode --reset-then-reuse-values"
+KVCTL = f"kubectl exec deploy/orders-kvnode-admin -- {PATIENT_KVCTL}"
 ETCD_KEY = {"key": "a2V5"}
 ETCD_VALUE = "dmFsdWU="
 
@@ -44,13 +45,18 @@ class Guide:
 
     def __init__(self, workstation: Workstation) -> None:
         self.workstation = workstation
-        self.remaining = blocks((ROOT / "docs/kubernetes.md").read_text())
+        page = (ROOT / "docs/kubernetes.md").read_text()
+        self.remaining = blocks(
+            page.replace("-- kvctl", f"-- {PATIENT_KVCTL}").replace("--wait 60", "--wait 240")
+        )
+        self.followed = ""
 
     def follow(self, section: str) -> None:
         """Run the commands of the next section, which must have this title."""
         assert self.remaining[0].section == section
         while self.remaining and self.remaining[0].section == section:
             block = self.remaining.pop(0)
+            self.followed += block.commands
             if block.is_repeatable:
                 until(lambda block=block: self.workstation.attempt(block.commands)[0] == 0, block.commands)
             code, output = self.workstation.attempt(block.commands)
@@ -68,7 +74,7 @@ class Guide:
         """Return the names of the members without their common prefix, once no shard is moving."""
 
         def settled() -> list[str]:
-            listed = json.loads(self.workstation.run(f"{KVCTL} node list -o json --timeout 60"))
+            listed = json.loads(self.workstation.run(f"{KVCTL} node list -o json"))
             names = [node["member"]["name"].removeprefix("orders-kvnode-") for node in listed["nodes"]]
             return [] if listed.get("moving") else sorted(names)
 
@@ -89,7 +95,7 @@ class Guide:
         deployment = self.workstation.objects("deployments", "apis/apps/v1")["orders-kvnode-admin"]
         spec = deployment["spec"]["template"]["spec"] | {"restartPolicy": "Never"}
         script = Path(__file__).with_name("writer.py").read_text()
-        uri = "kv://orders-kvnode.default.svc.cluster.local:7401?timeout=30"
+        uri = "kv://orders-kvnode.default.svc.cluster.local:7401?timeout=240"
         spec["containers"][0]["command"] = ["/opt/kvnode/bin/python", "-c", script, uri]
         pod = {"metadata": {"name": "writer"}, "spec": spec}
         self.workstation.plane.request("POST", "/api/v1/namespaces/default/pods", pod)
@@ -121,7 +127,8 @@ def declare(guide: Guide) -> None:
     assert "error" not in guide.call_etcd("kv/put", ETCD_KEY | {"value": ETCD_VALUE})
     before = guide.nodes(3)
     prefixes = ["", "it's $(HOME) $$ `id`"]
-    values = {"roles": {"odd": {"read": prefixes}}, "keyspaces": {"shop": {"options": {"history-age": "2h"}}}}
+    options = {"history-age": "2h", "history-revisions": 10**15, "max-txn-ops": 10_000}
+    values = {"roles": {"odd": {"read": prefixes}}, "keyspaces": {"shop": {"options": options}}}
     (workstation.directory / "more.json").write_text(json.dumps(values))
     workstation.run(f"{UPGRADE} --values more.json --wait --wait-for-jobs")
     roles = {
@@ -130,6 +137,7 @@ def declare(guide: Guide) -> None:
     assert sorted(roles["odd"]["read"]) == prefixes
     (keyspace,) = json.loads(workstation.run(f"{KVCTL} etcd list -o json"))["keyspaces"]
     assert (keyspace["keys"], keyspace["retention"]["age_s"]) == (1, 7200)
+    assert (keyspace["retention"]["revisions"], keyspace["limits"]["txn_operations_max"]) == (10**15, 10_000)
     assert guide.nodes(3) == before
 
 
@@ -172,9 +180,16 @@ def make_mistakes(guide: Guide) -> None:
     ):
         assert message in workstation.fail(f"{UPGRADE} --set {values}")
     assert guide.nodes(4) == before
-    workstation.run(f"{UPGRADE} --set resources.requests.cpu=1000")
-    until(lambda: "Insufficient cpu" in workstation.run("kubectl events"), "a pod that cannot start")
-    workstation.run(f"{UPGRADE} --set resources.requests.cpu=250m --wait; {KVCTL} health --wait 120")
+    workstation.run(f"{UPGRADE} --set resources.requests.cpu=999")
+
+    def has_halted() -> bool:
+        *others, last = guide.nodes(4)
+        requests = last and last.manifest["spec"]["containers"][0]["resources"]["requests"]
+        return bool(requests and requests["cpu"] == "999") and all(pod and pod.is_ready for pod in others)
+
+    until(has_halted, "a pod that cannot start")
+    workstation.run(f"{UPGRADE} --set resources.requests.cpu=null --wait --wait-for-jobs")
+    workstation.run(f"{KVCTL} health --wait 240")
     assert guide.nodes(3) == before[:3]
 
 
@@ -185,7 +200,7 @@ def roll_back_failed_removal(guide: Guide) -> None:
     until(lambda: guide.workstation.nodes()[3].restarts, "the removed node to exit")
     guide.workstation.run("helm rollback orders")
     assert guide.members() == ["0", "1", "2", "3~2"]
-    guide.workstation.run(f"{KVCTL} health --wait 120")
+    guide.workstation.run(f"{KVCTL} health --wait 240")
 
 
 def remove_node_and_reuse_its_volume(guide: Guide) -> None:
@@ -230,14 +245,20 @@ def lose_all_volumes(guide: Guide) -> None:
         ),
         "an empty cluster",
     )
-    assert "does not exist" in guide.workstation.fail(f"{KVCTL} get greeting --timeout 60")
+    assert "does not exist" in guide.workstation.fail(f"{KVCTL} get greeting")
 
 
 def restore_after_a_failed_attempt(guide: Guide) -> None:
-    """The first attempt lacks the private key."""
+    """The secrets are lost too. The first attempt lacks them, and the second one lacks the private key."""
     guide.follow("Restore a backup")
-    install = "helm install orders deploy/helm/kvnode --values orders.yaml"
-    assert "--identity" in guide.workstation.fail(f"{install} --set restore.url=s3://backups/orders/")
+    guide.workstation.run("kubectl delete secrets --all")
+    install = (
+        "helm install orders deploy/helm/kvnode --values orders.yaml --set restore.url=s3://backups/orders/"
+    )
+    assert "the secret orders-store does not exist" in guide.workstation.fail(install)
+    creations = r"^(?:for .*\n.*kubectl create secret .*\ndone|kubectl create secret .*)$"
+    guide.workstation.run("\n".join(re.findall(creations, guide.followed, re.MULTILINE)))
+    assert "--identity" in guide.workstation.fail(install)
     guide.workstation.run(
         "helm uninstall orders; kubectl delete job/orders-kvnode-restore pvc/data-orders-kvnode-0"
     )

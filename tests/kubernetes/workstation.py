@@ -22,8 +22,18 @@ SMALL = {
     "mode: required": "mode: preferred",
     'cpu: "1"': "cpu: 250m",
     "memory: 1Gi": "memory: 256Mi",
+    # The health checks would fail whenever other tests take the processor from one node.
+    "config: {}": (
+        "config: {failure_detection: "
+        "{degraded_disk_ms: 0, degraded_event_loop_ms: 0, degraded_network_ms: 0}}"
+    ),
+    "healthTimeoutSeconds: 60": "healthTimeoutSeconds: 240",
+    # A scheduled backup of the empty cluster would change what a restore finds.
+    '"0 */6 * * *"': '"0 0 29 2 *"',
 }
-"""The changes of the chart's defaults that make a release fit on one small node."""
+"""The changes of the chart's defaults that make a release work on one small and busy node."""
+PATIENT_KVCTL = "kvctl --timeout 240"
+"""The default of five seconds is too short on a busy machine."""
 RESTRICTED = {"securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}}
 """The fields that a container needs to meet the Pod Security Standard of the namespaces."""
 
@@ -122,6 +132,7 @@ class Workstation:
         host = f"{service}.{self.namespace}.svc.cluster.local:{port}"
         address = self.objects("services")[service]["spec"]["clusterIP"]
         # kube-proxy may not have learned yet that the pods are ready.
-        command = f"curl --silent --retry 5 --retry-connrefused --resolve {host}:{address} {options}"
-        output = self.run(f"{command} https://{host}/v3/{method} --data {shlex.quote(json.dumps(body))}")
-        return dict(json.loads(output))
+        retry = "--retry 8 --retry-all-errors --connect-timeout 30"
+        command = f"curl --silent --show-error {retry} --resolve {host}:{address} --output response {options}"
+        self.run(f"{command} https://{host}/v3/{method} --data {shlex.quote(json.dumps(body))}")
+        return dict(json.loads((self.directory / "response").read_text()))

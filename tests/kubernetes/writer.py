@@ -13,7 +13,7 @@ stopping = threading.Event()
 signal.signal(signal.SIGTERM, lambda *_: stopping.set())
 with kvclient.connect_sync(sys.argv[1]) as kv:
     count = 0
-    while not stopping.wait(0.1):
+    while not stopping.wait(0.25):
         kv.put(f"written/{count}", str(count))
         print(count, flush=True)
         count += 1

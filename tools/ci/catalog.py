@@ -114,6 +114,24 @@ REMAINING = (
     ),
     Group("model", DEPLOYMENT, f"{IN_BACKGROUND} {PYTEST} tests/model", variables=SOURCES),
     Group("wire", CLUSTERS, f"{PYTEST} tests/wire", variables=SOURCES),
+    # The image of these tests is pure Python, so they run while the rest of their lane waits for the wheel.
+    Group(
+        "kubernetes",
+        CLUSTERS,
+        f"{PYTEST} tests/kubernetes",
+        variables=SOURCES,
+        smoke=f"{PYTEST} -m smoke tests/kubernetes",
+        own_files=(
+            "tests/kubernetes/*",
+            "deploy/helm/*",
+            "deploy/image/*",
+            "Containerfile",
+            "docs/kubernetes.md",
+            "tests/containers/engine.py",
+            "tests/systemd/sandbox/*",
+            "tools/etcd.py",
+        ),
+    ),
     Group(
         "integration",
         CLUSTERS,
@@ -212,24 +230,6 @@ REMAINING = (
     ),
     _deployment(
         "systemd", "systemd/*", "deploy/debian/*", "tools/deb.py", "docs/operations.md", "kvnode/process/*"
-    ),
-    # The image of these tests is pure Python, so they need no wheel.
-    Group(
-        "kubernetes",
-        CLUSTERS,
-        f"{PYTEST} tests/kubernetes",
-        variables=SOURCES,
-        smoke=f"{PYTEST} -m smoke tests/kubernetes",
-        own_files=(
-            "tests/kubernetes/*",
-            "deploy/helm/*",
-            "deploy/image/*",
-            "Containerfile",
-            "docs/kubernetes.md",
-            "tests/containers/engine.py",
-            "tests/systemd/sandbox/*",
-            "tools/etcd.py",
-        ),
     ),
     _deployment(
         "containers",

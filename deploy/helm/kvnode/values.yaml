@@ -18,7 +18,7 @@ cluster:
   replicationFactor: 3
   domain: cluster.local
 
-# Further settings of the nodes by section, such as {log: {level: debug}}.
+# Further settings of the nodes by section, such as {log: {level: debug}}. They must not contain credentials.
 config: {}
 
 # The chart creates and updates these, but never deletes one.
@@ -86,7 +86,7 @@ admin:
   enabled: true
 
 jobs:
-  # Refuse an upgrade if a node could not start with the new settings.
+  # Refuse an upgrade if a node could not start with the new settings, or if a job's secret is missing.
   checkSettings: true
   # Refuse an upgrade while the cluster is unhealthy, because its rolling update would stop another node.
   requireHealthy: true

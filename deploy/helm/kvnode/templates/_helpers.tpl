@@ -7,8 +7,13 @@
 {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 {{- end }}
 
+{{/* An ID has at most 63 characters. The hash keeps the releases of a namespace with a long name apart. */}}
 {{- define "kvnode.clusterId" -}}
-{{ .Values.cluster.id | default (printf "%s.%s" .Release.Namespace .Release.Name | trunc 63) }}
+{{- $id := printf "%s.%s" .Release.Namespace .Release.Name }}
+{{- if gt (len $id) 63 }}
+{{- $id = printf "%s-%s" (trunc 54 $id) (sha256sum $id | trunc 8) }}
+{{- end }}
+{{- .Values.cluster.id | default $id }}
 {{- end }}
 
 {{/* The text that follows the name of a pod in its address. */}}
@@ -343,13 +348,13 @@ spec:
     {{- if $hasTls }}
     - name: credentials
       secret:
-        secretName: {{ .secret | default (printf "%s-admin-tls" (include "kvnode.name" $root)) }}
+        secretName: {{ .secret | default (printf "%s-admin-tls" (include "kvnode.name" $root)) | quote }}
         defaultMode: 288 # 0440
     {{- end }}
     {{- with .claim }}
     - name: backups
       persistentVolumeClaim:
-        claimName: {{ . }}
+        claimName: {{ quote . }}
     {{- end }}
 {{- end }}
 

@@ -1,13 +1,22 @@
-{{- /* The commands that create or update the declared keyspaces, roles and users. They can all be repeated. */}}
+{{- /*
+The commands that create or update the declared keyspaces, roles and users. The script can be repeated. It waits
+while the cluster is unavailable (exit codes 4 and 5), because a restore can outlast all attempts of a job.
+*/}}
 {{- define "kvnode.declarations" -}}
-kvctl() { command kvctl "$@" --timeout 120; }
+kvctl() {
+  until printf %s "${password-}" | command kvctl "$@" --timeout 30; do
+    code=$?
+    [ $code = 4 ] || [ $code = 5 ] || exit $code
+    sleep 2
+  done
+}
 until existing=$(kvctl etcd list); do sleep 2; done
 {{- range $name, $keyspace := .Values.keyspaces }}
 {{- if dig "create" true $keyspace }}
 echo "$existing" | cut -d ' ' -f 1 | tail -n +2 | grep -qxF {{ $name }} || kvctl etcd create {{ $name }}
 {{- with .options }}
 kvctl etcd set {{ $name }}
-{{- range $option, $value := . }} --{{ $option }}={{ include "kvnode.shellWord" (toJson $value | trimAll "\"") }}{{ end }}
+{{- range $option, $value := . }} --{{ $option }}={{ toJson $value }}{{ end }}
 {{- end }}
 {{- end }}
 {{- end }}
@@ -20,7 +29,7 @@ kvctl role set {{ include "kvnode.shellWord" $name }}{{ if .operator }} --operat
 {{- range $name, $user := .Values.users }}
 kvctl user set {{ include "kvnode.shellWord" $name }}{{ range .roles }} {{ include "kvnode.shellWord" . }}{{ end }}
 {{- if .passwordSecret }}
-printenv {{ include "kvnode.passwordVariable" $name }} | kvctl user password {{ include "kvnode.shellWord" $name }}
+(password=${{ include "kvnode.passwordVariable" $name }}; kvctl user password {{ include "kvnode.shellWord" $name }})
 {{- end }}
 {{- end }}
 {{- end }}

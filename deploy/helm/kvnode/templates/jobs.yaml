@@ -17,7 +17,7 @@ metadata:
   annotations:
     # Other upgrades must work while the cluster is down. A rollback may start from any size.
     helm.sh/hook: {{ ternary "pre-upgrade,pre-rollback" "pre-rollback" $mayShrink }}
-    helm.sh/hook-weight: "3"
+    helm.sh/hook-weight: "4"
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: 0
@@ -25,23 +25,33 @@ spec:
   activeDeadlineSeconds: {{ add (int .Values.jobs.membersTimeoutSeconds) 60 }}
   template:
     {{- include "kvnode.kvctlPod" (dict "root" . "command" $sync) | nindent 4 }}
-{{- if and (not $mayShrink) (lookup "batch/v1" "Job" .Release.Namespace (printf "%s-sync-members" $name)) }}
+{{- /*
+An unfinished job must not undo what this revision does. The job above outlives a Helm command that times out, and
+would remove members. Helm also leaves the other jobs of a failed revision behind, which would add members or
+declare outdated permissions. They may belong to the current revision, so they stop only after the checks.
+*/}}
+{{- range dig "items" list (lookup "batch/v1" "Job" .Release.Namespace "") }}
+{{- $isRemoval := and (not $mayShrink) (eq .metadata.name (printf "%s-sync-members" $name)) }}
+{{- $isOfRevision := regexMatch (printf "^%s-(add|declare)-[0-9a-f]{8}$" $name) .metadata.name }}
+{{- if or $isRemoval (and $isOfRevision (not (dig "status" "completionTime" "" .))) }}
 ---
-# The job above outlives a Helm command that times out, and would remove the members that this revision adds.
-# Helm deletes it to create this job of the same name, which completes without a pod.
+# Helm deletes the unfinished job to create this one of the same name, which completes without a pod.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ $name }}-sync-members
-  labels: {{- include "kvnode.labels" . | nindent 4 }}
+  name: {{ .metadata.name }}
+  labels: {{- include "kvnode.labels" $ | nindent 4 }}
   annotations:
     helm.sh/hook: pre-install,pre-upgrade
-    helm.sh/hook-weight: "0"
+    helm.sh/hook-weight: {{ ternary "0" "3" $isRemoval | quote }}
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   completions: 0
+  # If Helm is interrupted, a rollback may need this name again.
+  ttlSecondsAfterFinished: 60
   template:
-    {{- include "kvnode.kvctlPod" (dict "root" . "command" (list "kvctl" "--version")) | nindent 4 }}
+    {{- include "kvnode.kvctlPod" (dict "root" $ "command" (list "kvctl" "--version")) | nindent 4 }}
+{{- end }}
 {{- end }}
 {{- /*
 A change that keeps a pod from starting halts the rolling update at the last pod. If only that pod is down, the

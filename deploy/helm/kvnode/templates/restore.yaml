@@ -72,7 +72,7 @@ spec:
         {{- if $restore.file }}
         - name: backups
           persistentVolumeClaim:
-            claimName: {{ required "restore.file needs restore.claim, the volume claim that has the file" $restore.claim }}
+            claimName: {{ required "restore.file needs restore.claim, the volume claim that has the file" $restore.claim | quote }}
         {{- end }}
         {{- with $restore.identitySecret }}
         - name: identity

@@ -45,16 +45,15 @@ spec:
             - weight: 100
               podAffinityTerm: {{- toYaml $term | nindent 16 }}
       {{- end }}
+      # If an upgrade removed this field, Kubernetes would keep the name of the account that Helm deletes.
+      serviceAccountName: {{ ternary $name "default" (not (empty .Values.zones.enabled)) }}
       {{- $spread := .Values.topologySpreadConstraints | default list }}
-      {{- if .Values.zones.enabled }}
-      serviceAccountName: {{ $name }}
-      {{- if not $spread }}
+      {{- if and .Values.zones.enabled (not $spread) }}
       {{- $spread = list (dict
         "topologyKey" .Values.zones.label
         "maxSkew" 1
         "whenUnsatisfiable" "ScheduleAnyway"
         "labelSelector" $term.labelSelector) }}
-      {{- end }}
       {{- end }}
       {{- with $spread }}
       topologySpreadConstraints: {{- toYaml . | nindent 8 }}
