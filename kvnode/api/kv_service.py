@@ -10,12 +10,13 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
-from kvapi.v1 import keyspaces_pb2, kv_pb2
+from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.api.admission import AdmissionController, Admitted
 from kvnode.api.batch import Batch
+from kvnode.api.large_requests import SMALL_REQUEST_PARTS_MAX, LargeRequests
 from kvnode.api.lease_handlers import LeaseHandlers
 from kvnode.api.methods import KEYSPACES_SERVICE, Method, may_write
 from kvnode.api.validation import kv, lease, txn
@@ -30,7 +31,6 @@ from kvnode.codec.messages import (
     RangeRequest,
     TxnRequest,
 )
-from kvnode.codec.protobuf import Reader
 from kvnode.errors import KvnodeError
 from kvnode.observability.recorder import LONG_POLL
 from kvnode.observability.rpc import RpcInstrumentation, trailers_of
@@ -56,8 +56,6 @@ from kvnode.types import EVENTUAL, STRONG, Seconds
 
 STARTS_PER_ITERATION = 32
 """The limit on clients' requests started per loop iteration, which leaves time for peers and connections."""
-SMALL_REQUEST_PARTS_MAX: Final = 1_024
-"""A keyspace's request with more parts is large. A transaction without nesting has fewer by default."""
 
 
 class KvService:
@@ -81,46 +79,39 @@ class KvService:
         self.responses = ResponseMemory(services.driver.loop)
         self._queue: deque[_Request] = deque()
         self._started_in_iteration = 0
-        self._large_parts = 0
-        """The parts of the keyspaces' large requests that were counted in this loop iteration."""
+        self._large_requests = LargeRequests(services.driver.loop)
 
     @property
     def in_flight(self) -> int:
         """The number of admitted requests that have not finished."""
         return self.admission.in_flight
 
-    def admit(self, method: Method, call: Call, user: str, message: bytes) -> bool:
+    def admit(self, method: Method, call: Call, user: str) -> bool:
         """Return True if the node has room for the call, and otherwise fail it. This precedes parsing.
 
         `user` is a user's name, or empty for a peer or an anonymous client. Renewals have their own limit.
         """
         admission = self.admission
-        has_room = method.is_renewal or not admission.should_reject(self.services.driver.time(), user=user)
-        if has_room and (not _may_be_large(method, len(message)) or self._admit_parts(message)):
+        if method.is_renewal or not admission.should_reject(self.services.driver.time(), user=user):
             return True
-        call.reject(admission.error, admission.trailers, partial(self._should_shed, method.label))
-        self.instrumentation.count_rejected(method.label, admission.error)
+        self._reject(method, call)
         return False
 
-    def _admit_parts(self, message: bytes) -> bool:
-        """Return False for a large request of a keyspace if this iteration has had enough (invariant 15).
+    def _reject(self, method: Method, call: Call) -> None:
+        admission = self.admission
+        call.reject(admission.error, admission.trailers, partial(self._should_shed, method.label))
+        self.instrumentation.count_rejected(method.label, admission.error)
 
-        Whatever its limits, a keyspace's request is decoded, authorized and validated up to the ceilings. It
-        does not wait for a turn instead, because its decoded form takes fifty times as much memory.
-        """
-        room = limits.KEYSPACE_REQUEST_PARTS_MAX - self._large_parts
-        reader = Reader(message, max(room, SMALL_REQUEST_PARTS_MAX))
-        parts = reader.measure(keyspaces_pb2.KeyspaceRequest.DESCRIPTOR)
-        if parts <= SMALL_REQUEST_PARTS_MAX:
-            return True
-        is_first = not self._large_parts
-        if is_first:
-            self.services.driver.loop.call_soon(self._reset_large_parts)
-        self._large_parts += parts
-        return is_first or parts <= room  # Only the decoder refuses a request for its own size.
+    def may_parse(self, method: Method, message: bytes) -> bool:
+        """Return False if an admitted request must be passed to `wait_for_turn`, because it is large."""
+        return not _may_be_large(method, len(message)) or self._large_requests.may_start(message)
 
-    def _reset_large_parts(self) -> None:
-        self._large_parts = 0
+    def wait_for_turn(
+        self, method: Method, call: Call, sender: str, size_bytes: int, start: Callable[[], None]
+    ) -> None:
+        """Call `start` in a later loop iteration, or fail the call if too many large requests wait."""
+        if not self._large_requests.add(sender, call, size_bytes, start):
+            self._reject(method, call)
 
     def _should_shed(self, label: str, now: Seconds) -> bool:
         if not self.admission.should_reject(now, is_flood=True):
@@ -156,8 +147,12 @@ class KvService:
         served = _Request(self, call, request, context, admitted)
         call.on_cancel = served.cancel
         # A peer's message is started as a whole, so that a forwarded batch stays a batch.
-        # Large requests must not gather in the queue, because `_admit_parts` has counted them already.
-        if call.hops or method.is_renewal or (self._large_parts and _may_be_large(method, size_bytes)):
+        # Large requests must not gather in the queue, because they have had their turn already.
+        if (
+            call.hops
+            or method.is_renewal
+            or (_may_be_large(method, size_bytes) and self._large_requests.is_busy)
+        ):
             served.start()
         else:
             self._start_or_queue(served)

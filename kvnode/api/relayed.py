@@ -46,10 +46,22 @@ class RelayedMethods:
         # response to a write if the rules change later.
         call.check_access_rules()
         call.hops = max(call.hops, 1)
-        if self._kv.admit(method, call, "", message):
-            request = method.parse(message)
-            call.is_read = not methods.may_write(request)
-            self._kv.serve(method, call, request, len(message), "")
+        if not self._kv.admit(method, call, ""):
+            return
+        if self._kv.may_parse(method, message):
+            self._serve(method, call, message)
+        else:
+            start = partial(self._on_turn, method, call, message)
+            self._kv.wait_for_turn(method, call, call.sender, len(message), start)
+
+    def _on_turn(self, method: methods.Method, call: RelayedCall, message: bytes) -> None:
+        call.check_access_rules()
+        self._serve(method, call, message)
+
+    def _serve(self, method: methods.Method, call: RelayedCall, message: bytes) -> None:
+        request = method.parse(message)
+        call.is_read = not methods.may_write(request)
+        self._kv.serve(method, call, request, len(message), "")
 
     def _read_index(self, call: RelayedCall, message: bytes) -> None:
         request: ReadIndexRequest = _parse(ReadIndexRequest.decode, message)

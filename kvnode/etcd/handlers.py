@@ -23,7 +23,7 @@ from kvnode.codec.messages import (
     KeyspaceResponse,
     KeyspaceStatus,
 )
-from kvnode.errors import KeyspaceError
+from kvnode.errors import KeyspaceError, Unavailable
 from kvnode.etcd.calls import embed
 from kvnode.etcd.operations import header_of, keyspace_of
 from kvnode.etcd.watcher import KeyspaceWatcher, filter_of
@@ -34,7 +34,7 @@ from kvnode.runtime.response_memory import no_room
 from kvnode.runtime.space import Space
 from kvnode.runtime.timeouts import wait_for_event
 from kvnode.runtime.work_queue import WorkQueue
-from kvnode.shard.budget import copy_cost
+from kvnode.shard.budget import copy_cost, read_cost
 from kvnode.shard.evaluate import check_lease_keys
 from kvnode.shard.keyspace.history import Keyspace
 from kvnode.shard.keyspace.leases import check_migrated_lease, etcd_id_of, find_lease
@@ -126,11 +126,16 @@ class Handlers:
     async def _keys_of(
         self, replica: Replica, keyspace: Keyspace, lease: int, prefixes: list[bytes], context: RequestContext
     ) -> list[bytes]:
+        """List a lease's keys in parts, as they were when the first part was read (invariant 36)."""
         keys: list[bytes] = []
+        first_revision = 0
         start: bytes | None = keyspace.prefix
         while start is not None:
             await self.work_queue.reserve(context.user, "leases", LISTED_PER_TURN)
             await self._until_deleted(replica, keyspace.prefix, context)
+            _check_history(replica, keyspace, None)
+            if start == keyspace.prefix:
+                first_revision = keyspace.info.revision
             check_lease_keys(replica.machine.expiry, lease, prefixes)
             start = _add_keys(keys, replica.machine.expiry.keys_of(lease, start), keyspace)
             if len(keys) > limits.KEYSPACE_LEASE_KEYS_LISTED_MAX:
@@ -139,7 +144,40 @@ class Handlers:
                     "without the keys",
                     kind="too_much_work",
                 )
+        before = await self._attached_at(replica, keyspace, lease, first_revision, context)
+        if before:
+            keys = [key for key in keys if key not in before]
+            keys += [key for key, was_attached in before.items() if was_attached]
+            keys.sort()
         return keys
+
+    async def _attached_at(
+        self, replica: Replica, keyspace: Keyspace, lease: int, revision: int, context: RequestContext
+    ) -> dict[bytes, bool]:
+        """Return the lease's keys that have changed since `revision`, and whether it had them then."""
+        before: dict[bytes, bool] = {}
+        last = keyspace.info.revision
+        revision += 1
+        ordinal = 0
+        work = 0
+        while revision <= last:
+            if work <= 0:
+                await self.work_queue.reserve(context.user, "leases", LISTED_PER_TURN)
+                self.router.local.check_hosted(replica)
+                _check_history(replica, keyspace, revision)
+                work = LISTED_PER_TURN
+            change = keyspace.change(revision, ordinal)
+            work -= read_cost(b"", 0 if change is None else change.size_bytes)
+            if change is None:
+                revision += 1
+                ordinal = 0
+                continue
+            ordinal += 1
+            old = change.old()
+            was_attached = old is not None and old.lease == lease
+            if was_attached or change.new().lease == lease:
+                before.setdefault(change.key[len(keyspace.prefix) :], was_attached)
+        return before
 
     async def leases(self, replica: Replica, request: KeyspaceRequest, context: RequestContext) -> bytes:
         """List the keyspace's leases. A lease that is granted or that ends meanwhile may be missing."""
@@ -260,6 +298,16 @@ class Handlers:
         if work >= SMALL_READ_WORK:
             self.work_queue.charge(work)
         return events, watcher.revision
+
+
+def _check_history(replica: Replica, keyspace: Keyspace, revision: int | None) -> None:
+    """Make the request start again if the keyspace was replaced, or the changes of `revision` are gone."""
+    info = keyspace.info
+    is_replaced = replica.installing or replica.machine.keyspaces.by_name.get(info.name) is not keyspace
+    if is_replaced or (revision is not None and info.compacted > revision):
+        raise Unavailable(
+            f"keyspace {info.name} was compacted or replaced while the keys of a lease were listed; try again"
+        )
 
 
 def _add_keys(keys: list[bytes], attached: Iterator[bytes], keyspace: Keyspace) -> bytes | None:

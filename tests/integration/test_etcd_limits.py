@@ -13,7 +13,7 @@ from typing import Any
 import grpc
 import pytest
 
-from kvapi.v1 import kv_pb2, kv_pb2_grpc
+from kvapi.v1 import keyspaces_pb2, keyspaces_pb2_grpc, kv_pb2, kv_pb2_grpc
 from kvcommon.keyspaces import REQUEST_SIZE_BYTES_CEILING, TXN_OPERATIONS_CEILING, prefix_of
 from kvctl.playground.cluster import Playground
 from kvctl.playground.files import KEYSPACE
@@ -109,6 +109,21 @@ def test_largest_value_has_no_text_and_fits_into_any_batch(pair: Playground) -> 
             assert not any(result.HasField("error") for result in (*got, *listed))
             for item in (event.item, got[1].get, listed[1].range.items[0]):
                 assert (item.value == value, len(item.value_text)) == (True, 0)
+
+
+def test_native_port_does_not_report_a_delete_with_too_many_deleted_keys_as_refused(pair: Playground) -> None:
+    """Invariant 12. The response to a compressed call is subject to the transport's size limit."""
+    doomed: dict[str, Any] = {"key": b"doomed", "range_end": b"doomed" + b"9" * 1_000}
+    request = keyspaces_pb2.KeyspaceRequest(keyspace=KEYSPACE, delete_range={**doomed, "prev_kv": True})
+    for address in pair.endpoints:
+        with EtcdClient(pair.etcd_endpoints[0]) as etcd, grpc.insecure_channel(address) as channel:
+            for number in range(3):
+                etcd.call("Put", key=b"doomed%d" % number, value=largest(number))
+            stub: Any = keyspaces_pb2_grpc.KeyspacesStub(channel)
+            with pytest.raises(grpc.RpcError) as raised:
+                stub.Keyspace(request, timeout=TIMEOUT_S, compression=grpc.Compression.Gzip)
+            assert etcd.call("Range", **doomed).count == 0
+            assert "OUTCOME_UNKNOWN" in str(raised.value.trailing_metadata()), raised.value.details()
 
 
 def test_migration_copies_a_delete_that_is_too_much_work_for_one_entry() -> None:

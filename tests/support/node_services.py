@@ -56,7 +56,7 @@ async def serve(
     call = AwaitedCall(context, asyncio.get_running_loop())
     call.hops = hops
     try:
-        if kv.admit(method, call, user, data):
+        if kv.admit(method, call, user):
             kv.serve(method, call, method.parse(data), len(data), user)
         outcome, _ = await call.outcome
     finally:

@@ -15,6 +15,7 @@ from typing import Any
 import grpc
 
 from kvapi.v1 import kv_pb2, members_pb2
+from kvnode import limits
 from kvnode.api.auth import policy
 from kvnode.api.auth.authorizer import InlineHandler, MethodAuthorizer, check_headers
 from kvnode.api.auth.describe import describe
@@ -22,10 +23,10 @@ from kvnode.api.auth.kv_guard import KvGuard
 from kvnode.api.client_calls import AwaitedCall, GrpcioSender, sender_of
 from kvnode.api.health import KV_SERVICE
 from kvnode.api.kv_service import KvService
-from kvnode.api.methods import KEYSPACE_METHODS, KEYSPACES_SERVICE, METHODS
+from kvnode.api.methods import KEYSPACE_METHODS, KEYSPACES_SERVICE, METHODS, Method, may_write
 from kvnode.api.validation.malformed import Behavior, MalformedRequest, shape_of
 from kvnode.api.watch_handler import DeniedWatch
-from kvnode.errors import KvnodeError
+from kvnode.errors import KvnodeError, OutcomeUnknown
 from kvnode.grpc_status import abort
 from kvnode.observability.rpc import Trailers
 from kvnode.security.authenticator import Authenticator
@@ -88,7 +89,9 @@ class AuthInterceptor:
                     self._authenticator, method.path
                 )
                 guard = KvGuard(self._authenticator, authorizer, method, service)
-                awaited[method.name] = grpc.unary_unary_rpc_method_handler(partial(_await_call, guard))
+                awaited[method.name] = grpc.unary_unary_rpc_method_handler(
+                    partial(_await_call, guard, method)
+                )
                 inline[method.name] = guard.on_wire_call
             self._register(name, awaited)
             self._register_inline(name, inline)
@@ -116,7 +119,7 @@ async def await_guarded(
         call.cancel()
 
 
-async def _await_call(guard: KvGuard, message: bytes, context: Any) -> bytes:
+async def _await_call(guard: KvGuard, method: Method, message: bytes, context: Any) -> bytes:
     """Serve a call on grpcio, or a compressed one on kvwire."""
     call = AwaitedCall(context, asyncio.get_running_loop())
     outcome, trailers = await await_guarded(guard, call, message)
@@ -128,6 +131,14 @@ async def _await_call(guard: KvGuard, message: bytes, context: Any) -> bytes:
             await context.abort(grpc.StatusCode.INTERNAL, RESPONSE_DISCARDED)
         claim.keep_for(sender)
         sender.add_done_callback(claim.release)
+    size_max = limits.PEER_MESSAGE_SIZE_BYTES_MAX
+    if isinstance(outcome, bytes) and len(outcome) > size_max and may_write(method.parse(message)):
+        # The transport's own error would tell the client that nothing was deleted (invariant 12).
+        outcome = OutcomeUnknown(
+            f"the delete was executed, but its response of {len(outcome)} bytes exceeds this port's limit of "
+            f"{size_max}; leave out prev_kv, or use the keyspace's port",
+            executed="true",
+        )
     if isinstance(outcome, KvnodeError):
         await abort(context, outcome, trailers)
     assert isinstance(outcome, bytes)

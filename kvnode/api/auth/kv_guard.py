@@ -63,8 +63,26 @@ class KvGuard:
 
     def _serve(self, caller: Principal, call: ClientCall, message: bytes) -> None:
         user = "" if caller is ANONYMOUS else caller.user
-        if not self._service.admit(self._method, call, user, message):
+        service = self._service
+        if not service.admit(self._method, call, user):
             return
+        if service.may_parse(self._method, message):
+            self._start(caller, user, call, message)
+        else:
+            sender = f"{self._authorizer.keyspace} {user}"
+            service.wait_for_turn(
+                self._method, call, sender, len(message), partial(self._on_turn, call, message)
+            )
+
+    def _on_turn(self, call: ClientCall, message: bytes) -> None:
+        try:
+            # The rules may have changed while the request was waiting.
+            caller = self._authorizer.authenticate(call.connection, call.metadata, call.peer)
+            self._start(caller, "" if caller is ANONYMOUS else caller.user, call, message)
+        except KvnodeError as error:
+            call.fail(self._authorizer.audit_denial(error, call.peer))
+
+    def _start(self, caller: Principal, user: str, call: ClientCall, message: bytes) -> None:
         request = self._method.parse(message)
         # Only the access policy may fill this field, which goes into the log without validation.
         if isinstance(request, KeyspaceRequest):

@@ -252,7 +252,7 @@ async def test_rejected_connection_is_shed_to_leave_capacity_for_others(nodes: I
     node = leader_of(nodes, b"k")
     rejected: Any = FakeServerCall()
     node.kv.admission.in_flight = IN_FLIGHT_LIMIT_MIN
-    assert not node.kv.admit(KV_METHODS["Get"], WireCall(rejected), "", b"")
+    assert not node.kv.admit(KV_METHODS["Get"], WireCall(rejected), "")
     assert rejected.code == Overloaded.code
     node.kv.admission.in_flight = IN_FLIGHT_LIMIT_MIN // 2
     assert rejected.sheds(node.loop.time())

@@ -193,6 +193,36 @@ async def test_watch_that_cannot_hold_the_revision_is_told_to_list_again(
     assert (response.canceled, response.compact_revision) == (True, REVISION + 1)
 
 
+@pytest.mark.parametrize("change", ["delete", "revoke", "replace", "compact"])
+@on_simulated_cluster(nodes=1)
+async def test_list_of_a_lease_has_no_part_of_a_deletion_between_its_turns(
+    cluster: SimulatedCluster, kv: AsyncClient, steps: Steps, monkeypatch: pytest.MonkeyPatch, change: str
+) -> None:
+    etcd = await filled(cluster)
+    steps.is_paused = False
+    monkeypatch.setattr(handlers, "LISTED_PER_TURN", 3)
+    turns: list[str] = []
+    has_changed: list[bool] = []
+    reserve = WorkQueue.reserve
+
+    async def pause_after_first_part(queue: WorkQueue, user: str, kind: str, work: int) -> None:
+        turns.append(kind)
+        while turns.count("leases") == 2 and not has_changed:
+            await asyncio.sleep(0.01)
+        await reserve(queue, user, kind, work)
+
+    monkeypatch.setattr(WorkQueue, "reserve", pause_after_first_part)
+    listing = asyncio.ensure_future(etcd.call("LeaseTimeToLive", ID=7, keys=True))
+    await cluster.until(lambda: turns.count("leases") == 2)
+    await (etcd.call("LeaseRevoke", ID=7) if change == "revoke" else etcd.call("DeleteRange", **RANGE))
+    if change == "replace":
+        await etcd.call("Txn", success=[put_op(key, lease=7) for key in (KEYS[20], b"new", b"other")])
+    elif change == "compact":
+        await etcd.call("Compact", revision=await etcd.put(b"other"))
+    has_changed.append(True)
+    assert list((await listing).keys) == ([] if change == "compact" else KEYS)
+
+
 JSON_RANGE = {"key": "aw==", "range_end": "bA=="}
 """`RANGE` in base64."""
 

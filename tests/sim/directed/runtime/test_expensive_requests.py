@@ -13,12 +13,13 @@ from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, Put
 from kvcommon.hashing import shard_of
 from kvnode import limits
+from kvnode.api import large_requests
 from kvnode.codec.messages import KeyspaceChanges, KeyspaceRequest
 from kvnode.etcd import encoding, handlers
 from kvnode.runtime import flusher
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.decisions import withhold_decisions
-from tests.sim.directed.etcd.caller import ALL, PREFIX, EtcdError, create
+from tests.sim.directed.etcd.caller import ALL, PREFIX, Caller, EtcdError, create, shard_in
 from tests.sim.workloads.txn import spread
 from tests.support.keyspaces import put_op, range_op
 
@@ -128,23 +129,48 @@ async def test_long_lists_of_leases_and_their_keys_take_turns(
         await etcd.call("LeaseTimeToLive", ID=1, keys=True)
 
 
-@pytest.mark.parametrize("count", [10_000, 30_000], ids=["decoded", "too many parts"])
+@on_simulated_cluster()
+async def test_concurrent_large_etcd_transactions_all_succeed(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """They wait for their turns, also when they are forwarded, because etcd's clients do not repeat them."""
+    await create(cluster)
+    large = [
+        {"request_txn": {"success": [put_op(b"%d/%d" % (i, j), b"") for j in range(96)]}} for i in range(32)
+    ]
+    follower = next(name for name in cluster.nodes if name != cluster.leader(shard_in(cluster)).name)
+    callers = [Caller(cluster, name) for name in [follower] * 9 + list(cluster.nodes)]
+    responses = await asyncio.gather(
+        *(etcd.call("Txn", success=[put_op(b"k")], failure=large) for etcd in callers)
+    )
+    assert sorted(response.header.revision for response in responses) == list(range(2, 14))
+
+
 @on_simulated_cluster(nodes=1)
-async def test_one_iteration_decodes_few_large_etcd_transactions(
-    cluster: SimulatedCluster, kv: AsyncClient, count: int
+async def test_flood_of_large_etcd_transactions_is_refused_but_leaves_room_for_another_keyspace(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node decodes and validates up to the ceilings, even for a keyspace with the default limits."""
+    monkeypatch.setattr(large_requests, "WAITING_SIZE_BYTES_MAX", 4 * large_requests.COUNTED_SIZE_BYTES_MIN)
     etcd = await create(cluster)
-    large = [put_op(b"k", b"")] * count
+    other = Caller(cluster, keyspace="other")
+    await other.change(create={})
+    large = [put_op(b"k", b"")] * 600
     usual = [put_op(b"%03d" % number) for number in range(128)]
-    calls = [etcd.call("Txn", success=large) for _ in range(4)]
-    calls.append(etcd.call("Txn", compare=[{"key": b"x"}] * 128, success=usual, failure=usual))
-    *errors, response = await asyncio.gather(*calls, return_exceptions=True)
-    decoded = [error for error in errors if "too many requests" not in str(error)]
-    assert len(decoded) == max(1, limits.KEYSPACE_REQUEST_PARTS_MAX // (2 * count))
-    assert not isinstance(response, BaseException)
-    with pytest.raises(EtcdError, match="too many operations"):
-        await etcd.call("Txn", success=large)
+    ended: list[str] = []
+
+    async def call(caller: Caller, name: str) -> None:
+        with pytest.raises(EtcdError, match="too many") as raised:
+            await caller.call("Txn", success=large)
+        ended.append("refused" if "requests" in str(raised.value) else name)
+
+    await asyncio.gather(
+        *(call(etcd, "flood") for _ in range(7)),
+        call(other, "other"),
+        etcd.call("Txn", compare=[{"key": b"x"}] * 128, success=usual, failure=usual),
+    )
+    assert ended.count("refused") == 2
+    assert [name for name in ended if name != "refused"] == ["flood"] * 2 + ["other"] + ["flood"] * 3
 
 
 async def iterations_with_work(cluster: SimulatedCluster, calls: Awaitable[Any]) -> int:
