@@ -41,6 +41,7 @@ _CAUSES: tuple[tuple[str, Reason, str, str], ...] = (
         _CREDENTIALS_HINT,
     ),
     ("status code: 40[13]", "PERMISSION_DENIED", "access was denied", _CREDENTIALS_HINT),
+    ("<Code>NoSuchBucket", "NOT_FOUND", "the bucket does not exist", "check its name, or create it first"),
     ("status code: 404", "NOT_FOUND", "it does not exist", "check the URL; a prefix must end with a slash"),
     ("status code: 412", "IN_USE", "another program has written it", "use a new name for each backup"),
     ("BadScheme", "USAGE", "the endpoint does not use TLS", "use https://, or set AWS_ALLOW_HTTP=true"),
@@ -229,6 +230,10 @@ class Bucket(Storage):
             return
         from obstore.exceptions import AlreadyExistsError
 
+        with self._errors("list", name):
+            below = self._store.list_with_delimiter(name)
+        if below["objects"] or below["common_prefixes"]:  # A restore from the prefix would miss this backup.
+            raise StorageError("USAGE", f"{self.path_of(name)} is a prefix", "end the URL with a slash")
         taken = StorageError(
             "IN_USE",
             f"{self.path_of(name)} exists, or another backup has reserved that name",

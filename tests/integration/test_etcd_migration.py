@@ -32,7 +32,7 @@ from tests.support import harness
 from tests.support.cluster import start_cluster
 from tests.support.etcd import EtcdClient, etcd_program, start_etcd
 from tests.support.kvctl_runner import Result, Run, run
-from tests.support.migration import documented_blocks, run_block
+from tests.support.migration import FailedCall, documented_blocks, run_block
 
 __all__ = ["run"]
 
@@ -349,6 +349,28 @@ def test_keyspace_opens_only_after_a_successful_or_confirmed_cut_off(
     assert (confirmed.code, "press Enter" in confirmed.err) == (0, True)
 
 
+def test_interruption_after_the_cut_off_warns_that_nothing_renews_the_leases(
+    migrate: Run, run: Run, source: str, target: Playground, tmp_path: Path, on_cut_off: Any
+) -> None:
+    def interrupt() -> None:
+        raise KeyboardInterrupt
+
+    def outcome(result: Result) -> tuple[int, bool]:
+        return result.code, "nothing renews the leases" in result.err
+
+    on_cut_off(interrupt)
+    assert outcome(migrate("promote", "--copy")) == (130, True)
+    on_cut_off(lambda: None)
+    assert outcome(migrate("promote")) == (0, False)
+    with bumped_etcd(source, tmp_path, target) as address:
+        back = ("etcd", "copy-back", "default", "-e", target.endpoints[0], "--replace", "--to")
+        assert outcome(run(*back, source)) == (6, False)
+        on_cut_off(interrupt)
+        assert outcome(run(*back, address)) == (130, True)
+        on_cut_off(lambda: None)
+        assert outcome(run(*back, address)) == (0, False)
+
+
 @pytest.mark.parametrize("change", ["write", "grant", "outage"])
 def test_promote_reports_a_change_that_etcd_may_take_while_the_keyspace_opens(
     change: str, migrate: Run, etcd: EtcdClient, monkeypatch: pytest.MonkeyPatch
@@ -365,20 +387,6 @@ def test_promote_reports_a_change_that_etcd_may_take_while_the_keyspace_opens(
     monkeypatch.setattr(promotion.Promotion, "_open", changes[change])
     result = migrate("promote", "-o", "json")
     assert (result.code, len(result.json["warnings"])) == (5, 1)
-
-
-class FailedCall(grpc.RpcError):
-    """An error of etcd."""
-
-    def __init__(self, status: grpc.StatusCode, text: str) -> None:
-        self._status = status
-        self._text = text
-
-    def code(self) -> grpc.StatusCode:
-        return self._status
-
-    def details(self) -> str:
-        return self._text
 
 
 @pytest.fixture
@@ -568,10 +576,10 @@ def test_documented_migration_from_a_snapshot_file(
     etcd.call("Put", key=b"a", value=b"1")
     save = [etcd_program("etcdctl"), "--endpoints", source, "snapshot", "save", f"{tmp_path}/snapshot.db"]
     subprocess.run(save, check=True)
-    port = free_base_port(2)
+    port = free_base_port(3)
+    ports = {"22379": port, "22380": port + 1, "22381": port + 2}
     (block,) = documented_blocks(
-        "Migrate from a snapshot file",
-        {"restore": f"restore {options}", "k8s": "default", "22379": port, "22380": port + 1},
+        "Migrate from a snapshot file", {"restore": f"restore {options}", "k8s": "default", **ports}
     )
     run_block(block, tmp_path, target)
     assert kvnode.call("Range", **EVERYTHING).kvs == etcd.call("Range", **EVERYTHING).kvs

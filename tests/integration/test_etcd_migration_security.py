@@ -3,19 +3,27 @@
 from __future__ import annotations
 
 import subprocess
+from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 
 from kvcommon.credentials import DIRECTORY_VARIABLE
 from kvctl.ca import CertificateAuthority
+from kvctl.cli.errors import CliError, error_for_reason
+from kvctl.migration import check
+from kvctl.migration.etcd_cluster import EtcdAccess, EtcdCluster
 from kvctl.playground.cluster import Playground, free_base_port
+from kvctl.remote.admin import Admin
+from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS, create_cluster, start_cluster
 from tests.support.etcd import etcd_program, start_etcd
 from tests.support.kvctl_runner import Run, run
+from tests.support.migration import FailedCall, documented_blocks, run_block
 from tests.support.secured import SETTINGS, as_admin, certify
 
 __all__ = ["run"]
@@ -203,3 +211,82 @@ def test_users_keep_their_passwords_permissions_and_leases(
         assert "admits only users" in run(*back[:-2], *secure).err
         administer(plain, *ENABLE_USERS)
         assert "requires client certificates" in run(*back[:-1], plain, "--to-user", "root").err
+
+
+@pytest.fixture
+def protected(
+    run: Run, target: Playground, files: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[tuple[str, list[str]]]:
+    """Run an etcd with a key, users and client certificates. The keyspace `users` does not exist yet."""
+    run("etcd", "drop", "users", "--yes", "-e", target.endpoints[0])
+    monkeypatch.setenv("ETCDCTL_PASSWORD", "secret")
+    with etcd_with_certificates(files) as (plain, source):
+        administer(plain, "put a 1", "user add dora --no-password", *ENABLE_USERS)
+        yield plain, [*source, "--from-user", "root"]
+
+
+def test_reset_connections_neither_fail_a_migration_nor_change_its_findings(
+    run: Run, target: Playground, protected: tuple[str, list[str]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each client loses every other response, including its first."""
+    as_user, at_any, statuses = EtcdCluster._as_user, Admin.any, Admin.statuses
+    calls: Counter[object] = Counter()
+    reset = error_for_reason("UNAVAILABLE", "connection reset by peer")
+
+    def is_lost(client: object) -> bool:
+        calls[client] += 1
+        return calls[client] % 2 == 1
+
+    def call_etcd(etcd: EtcdCluster, send: Any) -> Any:
+        if is_lost(etcd):
+            raise FailedCall(grpc.StatusCode.UNAVAILABLE, "connection reset by peer")
+        return as_user(etcd, send)
+
+    def call_kvnode(admin: Admin, *arguments: Any, is_change: bool = False) -> Any:
+        if not is_lost(admin):
+            return at_any(admin, *arguments, is_change=is_change)
+        with suppress(CliError):
+            at_any(admin, *arguments, is_change=is_change)
+        raise error_for_reason("OUTCOME_UNKNOWN", reset.message) if is_change else reset
+
+    def call_nodes(admin: Admin) -> Any:
+        found = statuses(admin)
+        return dict.fromkeys(found, reset) if is_lost("statuses") else found
+
+    source = protected[1]
+    source[1] = source[1].split(",")[1]  # With two URLs, kvctl would simply try the other one.
+    common = ["users", "-e", target.endpoints[0], *source, "-o", "json"]
+    expected = run("etcd", "check", *common).json
+    with monkeypatch.context() as patch:
+        patch.setattr("kvctl.remote.retries.DELAY_S_MIN", 0.001)
+        patch.setattr(EtcdCluster, "_as_user", call_etcd)
+        patch.setattr(Admin, "any", call_kvnode)
+        patch.setattr(Admin, "statuses", call_nodes)
+        checked = run("etcd", "check", *common)
+        promoted = run("etcd", "promote", "--copy", *common)
+    assert (checked.err, promoted.err) == ("", "")
+    assert (checked.json, promoted.json["keys"]) == (expected, 1)
+
+
+def test_unreachable_etcd_is_no_evidence_about_common_names() -> None:
+    with EtcdCluster("127.0.0.1:1", EtcdAccess(), harness.REQUEST_TIMEOUT_S) as etcd, pytest.raises(CliError):
+        check._ignores_common_names(etcd)
+
+
+def test_documented_migration_from_the_snapshot_of_a_protected_etcd(
+    run: Run, target: Playground, files: Path, protected: tuple[str, list[str]], tmp_path: Path
+) -> None:
+    administer(protected[0], f"snapshot save {tmp_path}/snapshot.db", user="root:secret")
+    port = free_base_port(3)
+    server = f"--cert-file {files}/tls.crt --key-file {files}/tls.key --trusted-ca-file {files}/ca.crt"
+    additions = {
+        "etcd --data-dir": f"etcd {server} --client-cert-auth --data-dir",
+        "kvctl etcd": "export ETCDCTL_PASSWORD=secret; kvctl etcd",
+        "k8s": f"users {' '.join(protected[1][2:])}",
+        "http://127.0.0.1:22379": f"https://127.0.0.1:{port}",
+        "22380": port + 1,
+        "22381": port + 2,
+    }
+    (block,) = documented_blocks("Migrate from a snapshot file", additions)
+    run_block(block, tmp_path, target)
+    assert run("get", "etcd/{users}a", "-e", target.endpoints[0]).out.strip() == "1"

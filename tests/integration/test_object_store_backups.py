@@ -205,6 +205,14 @@ def test_name_is_never_reused_although_obstore_0_12_1_has_no_conditional_multipa
     assert (kvctl(source, "backup", "verify", url)["taken_ms"], names(prefix)) == (taken_ms, {name})
 
 
+def test_missing_slash_or_bucket_is_explained(source: Playground, prefix: str, run: Run) -> None:
+    backup = ("-e", source.endpoints[0], "backup")
+    assert run(*backup, prefix).code == 0
+    refused = run(*backup, prefix.rstrip("/"))
+    assert (refused.code, "end the URL with a slash" in refused.err) == (2, True)
+    assert "the bucket does not exist" in run(*backup, "s3://absent/orders/").err
+
+
 def test_reads_are_neither_short_nor_of_two_versions_unlike_those_of_obstore_0_12_1(prefix: str) -> None:
     storage, _ = locate(prefix)
     data = random.randbytes(PART_SIZE_BYTES + 100)
@@ -226,7 +234,8 @@ def test_failure_after_some_parts_leaves_neither_object_nor_upload(
 
     def failing() -> Iterator[bytes]:
         yield from [bytes(PART_SIZE_BYTES)] * 3
-        assert s3.unfinished_uploads() == before + 1
+        # A part that arrives after the abort would make SeaweedFS create the upload again.
+        harness.until(lambda: [n for path, n in s3.unfinished_uploads().items() if path not in before] == [3])
         raise error
 
     with pytest.raises(error):

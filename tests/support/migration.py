@@ -1,4 +1,4 @@
-"""Runs the code blocks of docs/etcd_migration.md."""
+"""Runs the code blocks of docs/etcd_migration.md, and imitates the errors of etcd."""
 
 from __future__ import annotations
 
@@ -11,12 +11,28 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
+import grpc
+
 from kvctl.playground.cluster import Playground
 from tests.support.etcd import etcd_program
 from tests.support.source_files import ROOT
 
 TIMEOUT_S = 240.0
 """This timeout only turns a hang into a failure."""
+
+
+class FailedCall(grpc.RpcError):
+    """An error of etcd."""
+
+    def __init__(self, status: grpc.StatusCode, text: str) -> None:
+        self._status = status
+        self._text = text
+
+    def code(self) -> grpc.StatusCode:
+        return self._status
+
+    def details(self) -> str:
+        return self._text
 
 
 def documented_blocks(heading: str, replaced: Mapping[str, object]) -> list[str]:

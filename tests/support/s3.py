@@ -39,18 +39,21 @@ class S3Server:
     filer_port: int
     url: str = f"s3://{BUCKET}"
 
-    def unfinished_uploads(self) -> int:
-        """Return the number of multipart uploads that were neither completed nor aborted."""
-        url = f"http://127.0.0.1:{self.filer_port}/buckets/{BUCKET}/.uploads/"
+    def unfinished_uploads(self) -> dict[str, int]:
+        """Return the number of stored parts of each upload that was neither completed nor aborted."""
+        return {path: len(self._entries(path)) for path in self._entries(f"/buckets/{BUCKET}/.uploads")}
+
+    def _entries(self, directory: str) -> list[str]:
+        url = f"http://127.0.0.1:{self.filer_port}{directory}/"
         try:
             with _DIRECT.open(
                 urllib.request.Request(url, headers={"Accept": "application/json"})
             ) as response:
-                return len(json.load(response)["Entries"] or ())
+                return [entry["FullPath"] for entry in json.load(response)["Entries"] or ()]
         except urllib.error.HTTPError as error:
             if error.code != 404:
                 raise
-            return 0
+            return []
 
 
 @contextmanager

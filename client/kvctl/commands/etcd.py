@@ -367,6 +367,28 @@ def _cut_off(shell_command: str | None, server: str) -> Callable[[], None] | Non
     return ask if sys.stdin and sys.stdin.isatty() else None
 
 
+@contextmanager
+def _warning_on_failure(
+    context: Context, cut_off: Callable[[], None] | None, advice: str
+) -> Iterator[Callable[[], None] | None]:
+    """Provide `cut_off`, and warn about the leases if the block fails or is interrupted after its start."""
+    has_begun = False
+
+    def begin(action: Callable[[], None]) -> None:
+        nonlocal has_begun
+        has_begun = True
+        action()
+
+    try:
+        yield None if cut_off is None else partial(begin, cut_off)
+    except BaseException:
+        if has_begun:
+            _reporter(context)(
+                f"warning: nothing renews the leases of applications that are cut off; {advice}"
+            )
+        raise
+
+
 @command(group, "check", timeout=MigrationTimeout)
 def check(
     context: Context,
@@ -473,7 +495,9 @@ def promote(
         checker.prepare(_reporter(context))
         if copy:
             follower.follow(once=True)
-        promoted = Promotion(source, keyspace, follower, keeper, show).run(_cut_off(cut_off, "etcd"))
+        advice = "unless kvctl etcd list shows ACTIVE, repeat the command or reconnect them to etcd now"
+        with _warning_on_failure(context, _cut_off(cut_off, "etcd"), advice) as action:
+            promoted = Promotion(source, keyspace, follower, keeper, show).run(action)
         return _promotion_result(promoted, checker.urls(), source, keeper)
 
 
@@ -553,7 +577,9 @@ def copy_back(
     ):
         if not allow_open:
             check_stays_protected(keyspace, etcd)
-        done = CopyBack(keyspace, etcd, keeper, show).run(_cut_off(cut_off, "kvnode"), replace=replaces)
+        advice = "repeat the command with --replace or reconnect them to kvnode now, and do not use etcd yet"
+        with _warning_on_failure(context, _cut_off(cut_off, "kvnode"), advice) as action:
+            done = CopyBack(keyspace, etcd, keeper, show).run(action, replace=replaces)
     contents = f"{count_text(done.keys, 'key')} and {count_text(done.leases, 'lease')}"
     return Result(
         asdict(done),

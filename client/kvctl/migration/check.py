@@ -25,6 +25,7 @@ from kvctl.cli.format import count_text, size_text
 from kvctl.migration.etcd_cluster import EtcdCluster
 from kvctl.migration.follower import refused
 from kvctl.migration.users import CopiedRules, copy_rules, list_rules, read_rules
+from kvctl.remote.admin import Admin
 from kvctl.remote.keyspaces import KeyspaceClient
 
 LEASES_MAX = 200_000
@@ -37,6 +38,9 @@ LISTED_KEYS_MAX = 100
 GRPC_OVERHEAD_BYTES = 512 * 1024
 """etcd accepts gRPC messages that exceed its --max-request-bytes by this much."""
 HANDSHAKE_TIMEOUT_S = 3.0
+STATUS_ATTEMPTS_MAX = 2
+"""A reset connection must not make a node count as down."""
+SILENT_REMEDY = "start the node, or add an address that leads to it to --endpoints"
 
 
 @dataclass(frozen=True)
@@ -103,8 +107,21 @@ def _ignores_common_names(source: EtcdCluster) -> bool:
         try:
             without_login.revision()
         except CliError as error:
+            if error.code is ExitCode.UNAVAILABLE:
+                raise
             return "permission denied" not in error.message
     return False
+
+
+def _statuses(keyspace: KeyspaceClient) -> tuple[dict[str, StatusResponse], list[str]]:
+    """Return the status of each node that responds, and the names of the others."""
+    nodes: dict[str, StatusResponse] = {}
+    for _ in range(STATUS_ATTEMPTS_MAX):
+        statuses = {member.name: status for member, status in keyspace.call_admin(Admin.statuses).items()}
+        nodes = dict(sorted((nodes | successes(statuses)).items()))
+        if not (silent := sorted(statuses.keys() - nodes.keys())):
+            break
+    return nodes, silent
 
 
 class Check:
@@ -123,12 +140,9 @@ class Check:
         self._rules = read_rules(source, keyspace.name) if self._protection.has_users else CopiedRules()
         self._ignores_common_names = self._protection.has_users and _ignores_common_names(source)
         self._status = keyspace.find()
-        # These calls share the timeout that the previous one has started, so nothing slow may come between.
-        self._shard = shard_of(prefix_of(self._name), len(keyspace.admin.topology().shards))
-        self._current_rules = list_rules(keyspace.admin)
-        statuses = {member.name: status for member, status in keyspace.admin.statuses().items()}
-        self._nodes: dict[str, StatusResponse] = successes(statuses)
-        self._silent = sorted(statuses.keys() - self._nodes.keys())
+        self._shard = shard_of(prefix_of(self._name), len(keyspace.call_admin(Admin.topology).shards))
+        self._current_rules = list_rules(keyspace)
+        self._nodes, self._silent = _statuses(keyspace)
         self._serving = {name: node for name, node in self._nodes.items() if self._name in node.etcd_ports}
 
     def findings(self, *, reads_keys: bool) -> list[Finding]:
@@ -148,7 +162,7 @@ class Check:
             if finding.level == "warning":
                 report(f"warning: {finding.problem}; {finding.remedy}")
         if self._protection.has_users:
-            copy_rules(self._keyspace.admin, self._name, self._rules, report)
+            copy_rules(self._keyspace, self._rules, report)
 
     def urls(self) -> list[str]:
         """Return the URLs of the keyspace's ports."""
@@ -179,7 +193,7 @@ class Check:
         elif without := sorted(self._nodes.keys() - self._serving.keys()):
             yield Finding("warning", "port", f"the keyspace has no port on {', '.join(without)}", remedy)
         if self._silent:
-            yield Finding("warning", "port", f"{', '.join(self._silent)} did not respond", "see kvctl status")
+            yield Finding("warning", "port", f"{', '.join(self._silent)} did not respond", SILENT_REMEDY)
 
     def _openness(self) -> Iterator[Finding]:
         etcd = self._protection
@@ -187,7 +201,7 @@ class Check:
             return
         gaps: dict[tuple[str, str], list[str]] = {}
         for name in self._silent:
-            gaps.setdefault(("may accept any client", "start the node"), []).append(name)
+            gaps.setdefault(("did not respond, and may accept any client", SILENT_REMEDY), []).append(name)
         for name, node in self._nodes.items():
             if gap := self._gap(node):
                 gaps.setdefault(gap, []).append(name)

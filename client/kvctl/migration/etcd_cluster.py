@@ -32,6 +32,7 @@ WATCH_RETRY_DELAY_S = 0.2
 LEADER_SEARCH_TIMEOUT_S = 0.5
 OPTIONS = [
     ("grpc.max_receive_message_length", -1),  # etcd does not limit the size of a page or a revision.
+    ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1_000),
     ("grpc.keepalive_time_ms", 30_000),  # etcd disconnects a client that pings more often than every 5 s.
     ("grpc.http2.max_pings_without_data", 0),
@@ -118,7 +119,10 @@ class EtcdCluster:
 
     def connect_again(self, access: EtcdAccess | None = None) -> EtcdCluster:
         """Return a separate client, for another thread or with other credentials."""
-        return EtcdCluster(self._urls, access or self.access, self._timeout_s)
+        other = EtcdCluster(self._urls, access or self.access, self._timeout_s)
+        if other.access.certificate == self.access.certificate:
+            other._retrier = self._retrier  # It knows whether etcd accepts such a connection.
+        return other
 
     def revision(self) -> int:
         """Return etcd's current revision. If the leader has changed, find the new one."""

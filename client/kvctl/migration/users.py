@@ -16,7 +16,7 @@ from kvapi.v1.access_pb2_grpc import AccessStub
 from kvcommon.key_text import quote_key
 from kvcommon.keyspaces import prefix_of
 from kvctl.migration.etcd_cluster import EtcdCluster
-from kvctl.remote.admin import Admin
+from kvctl.remote.keyspaces import KeyspaceClient
 
 ROOT_ROLE = "root"
 NAME_SIZE_MAX = 128
@@ -118,29 +118,29 @@ def _permission_text(permission: pb.EtcdPermission) -> str:
     return f"{ACCESS_TEXTS[permission.permType]} {keys}"
 
 
-def _call_access(admin: Admin, method: str, request: Any) -> Any:
-    admin.restart_timeout()
-    return admin.any(
-        lambda stub, timeout_s: getattr(stub, method)(request, timeout=timeout_s),
-        AccessStub,
-        is_change=method == "ChangeAccess",
-    )[1]
+def _call_access(keyspace: KeyspaceClient, method: str, request: Any) -> Any:
+    def send(stub: Any, timeout_s: float) -> Any:
+        return getattr(stub, method)(request, timeout=timeout_s)
+
+    is_change = method == "ChangeAccess"
+    return keyspace.call_admin(lambda admin: admin.any(send, AccessStub, is_change=is_change))[1]
 
 
-def list_rules(admin: Admin) -> access_pb2.AccessRules:
+def list_rules(keyspace: KeyspaceClient) -> access_pb2.AccessRules:
     """Return the access rules of the kvnode cluster."""
-    rules: access_pb2.AccessRules = _call_access(admin, "ListAccess", access_pb2.ListAccessRequest()).rules
+    request = access_pb2.ListAccessRequest()
+    rules: access_pb2.AccessRules = _call_access(keyspace, "ListAccess", request).rules
     return rules
 
 
-def copy_rules(admin: Admin, keyspace: str, wanted: CopiedRules, report: Callable[[str], None]) -> None:
+def copy_rules(keyspace: KeyspaceClient, wanted: CopiedRules, report: Callable[[str], None]) -> None:
     """Make the keyspace's users and roles those of etcd. Users keep their passwords and other roles."""
 
     def change(**fields: Any) -> None:
-        _call_access(admin, "ChangeAccess", access_pb2.ChangeAccessRequest(**fields))
+        _call_access(keyspace, "ChangeAccess", access_pb2.ChangeAccessRequest(**fields))
 
-    prefix = f"{keyspace}/"
-    current = list_rules(admin)
+    prefix = f"{keyspace.name}/"
+    current = list_rules(keyspace)
     users = {user.name: list(user.roles) for user in current.users if user.name.startswith(prefix)}
     for role in wanted.roles:
         if role not in current.roles:

@@ -54,6 +54,15 @@ class KeyspaceClient:
             if kind_of(error) != kind:
                 raise
 
+    def call_admin(self, send: Callable[[Admin], Response]) -> Response:
+        """Make a repeatable call to another service of the cluster, with the same timeout and retries."""
+
+        def attempt() -> Response:
+            self.admin.restart_timeout()
+            return send(self.admin)
+
+        return self._retrier.call(attempt)
+
     def _call(self, method: str, request: pb.KeyspaceRequest) -> pb.KeyspaceResponse:
         return self._retrier.call(
             partial(_call, self.admin, method, request),

@@ -10,6 +10,8 @@ from kvctl.cli.errors import CliError, ExitCode
 
 DELAY_S_MIN = 0.05
 DELAY_S_MAX = 1.0
+FIRST_CONTACT_PATIENCE_S = 1.0
+"""The time for which a cluster that has never responded is tried again. It covers a reset connection."""
 
 Response = TypeVar("Response")
 
@@ -24,7 +26,7 @@ def is_transient(error: CliError) -> bool:
 class Retrier:
     """Repeats the requests to one cluster for up to `patience_s` seconds after their first failure.
 
-    A cluster that has never responded fails at once, because its address or credentials are probably wrong.
+    A cluster that has never responded fails soon, because its address or credentials are probably wrong.
     """
 
     def __init__(self, patience_s: float) -> None:
@@ -35,7 +37,8 @@ class Retrier:
         self, send: Callable[[], Response], is_final: Callable[[CliError], bool] | None = None
     ) -> Response:
         """Return the result of `send`, which must be safe to repeat. `is_final` exempts further errors."""
-        deadline = float("inf")
+        began = time.monotonic()
+        failed_at = float("inf")
         delay_s = DELAY_S_MIN
         while True:
             try:
@@ -43,8 +46,12 @@ class Retrier:
             except CliError as error:
                 self._has_responded |= error.reason not in ("UNAVAILABLE", "DEADLINE_EXCEEDED")
                 now = time.monotonic()
-                deadline = min(deadline, now + self._patience_s)
-                may_retry = self._has_responded and now < deadline and is_transient(error)
+                failed_at = min(failed_at, now)
+                if self._has_responded:
+                    deadline = failed_at + self._patience_s
+                else:
+                    deadline = min(failed_at + FIRST_CONTACT_PATIENCE_S, began + self._patience_s)
+                may_retry = now < deadline and is_transient(error)
                 if not may_retry or (is_final is not None and is_final(error)):
                     raise
                 time.sleep(delay_s)
