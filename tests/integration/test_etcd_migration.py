@@ -7,6 +7,7 @@ import os
 import random
 import subprocess
 import sys
+import tempfile
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -667,3 +668,19 @@ def test_way_back_refuses_low_revisions_a_keyspace_that_changes_and_an_etcd_in_u
         refused = copy_back(source, "--replace")
         assert (refused.code, "--bump-revision" in refused.err) == (6, True)
         etcd.call("Put", key=b"kept")
+
+
+def test_way_back_succeeds_after_a_revision_that_is_too_large_to_read(
+    copy_back: Run, source: str, kvnode: EtcdClient, target: Playground, tmp_path: Path
+) -> None:
+    for number in range(20):
+        kvnode.call("Put", key=b"large%d" % number, value=bytes(1_400_000))
+    kvnode.call("DeleteRange", **EVERYTHING)
+    with bumped_etcd(source, tmp_path, target) as address:
+        succeeds(result := copy_back(address))
+        assert "could not be read" in result.err
+        register(kvnode, 7, 600)
+        kvnode.call("LeaseRevoke", ID=7)
+    with bumped_etcd(source, Path(tempfile.mkdtemp(dir=tmp_path)), target) as address:
+        succeeds(result := copy_back(address))
+        assert ("could not be read" in result.err, "b'service/7'" in result.err) == (False, True)

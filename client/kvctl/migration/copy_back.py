@@ -95,12 +95,21 @@ class CopyBack:
             self._check_unchanged(revision, ttls_s)
             if key is not None:
                 raise refused(f"key {quote_key(key)} differs in etcd after the copy", REPEAT_HINT)
-            warnings = warnings_of_last_leases(self.keyspace, revision, self.keeper)
+            warnings = self._warnings(revision)
             renewed = self.target.renew(list(ttls_s))  # The applications need the whole TTL to reconnect.
         if any(renewed.get(lease, 0) < ttl_s for lease, ttl_s in ttls_s.items()):
             raise refused("a lease has expired in etcd during the copy", REPEAT_HINT)
         self._revoke([UNFINISHED_LEASE])
         return CopiedBack(keys, len(ttls_s), revision, copied_revision, warnings)
+
+    def _warnings(self, revision: int) -> list[str]:
+        try:
+            return warnings_of_last_leases(self.keyspace, revision, self.keeper)
+        except CliError as error:  # The last revision may not fit into a response. The copy is still correct.
+            return [
+                "the keyspace's last changes could not be read, so it is unknown whether leases expired "
+                f"before the copy: {error.message}"
+            ]
 
     def _check_revisions(self, revision: int) -> None:
         try:

@@ -171,10 +171,15 @@ def warnings_of_last_leases(
     expired. Leases that the keeper knows to be alive or revoked do not count.
     """
     deleted: dict[int, list[bytes]] = {}
-    for event in server.last_changes(revision, LAST_REVISIONS_MAX):
-        lease = event.prev_kv.lease
-        if event.type == event.DELETE and lease and not keeper.is_alive_or_revoked(lease):
-            deleted.setdefault(event.kv.mod_revision, []).append(event.kv.key)
+    count = 0
+    # A revision can be very large, so earlier ones are read only while all later ones were ends of leases.
+    while count < LAST_REVISIONS_MAX and len(deleted) >= count:
+        count = max(1, 2 * count)
+        deleted.clear()
+        for event in server.last_changes(revision, count):
+            lease = event.prev_kv.lease
+            if event.type == event.DELETE and lease and not keeper.is_alive_or_revoked(lease):
+                deleted.setdefault(event.kv.mod_revision, []).append(event.kv.key)
     keys: list[bytes] = []
     while revision in deleted:
         keys += deleted[revision]

@@ -64,9 +64,10 @@ class KeyspaceClient:
         return self._retrier.call(attempt)
 
     def _call(self, method: str, request: pb.KeyspaceRequest) -> pb.KeyspaceResponse:
+        may_be_too_large = request.range.limit > 1 or request.HasField("changes")  # See `keys`.
         return self._retrier.call(
             partial(_call, self.admin, method, request),
-            lambda error: error.reason == "OVERLOADED" and request.range.limit > 1,  # See `keys`.
+            lambda error: error.reason == "OVERLOADED" and may_be_too_large,
         )
 
     def call_all(
