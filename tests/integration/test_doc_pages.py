@@ -177,7 +177,7 @@ def test_inline_commands_also_appear_in_executed_blocks(page: Path) -> None:
 
 @PAGES
 def test_page_links_point_to_existing_files_and_headings(page: Path) -> None:
-    for target in re.findall(r"\]\(([^)\s]+)\)", page.read_text()):
+    for target in re.findall(r"\]\((?!https://)([^)\s]+)\)", page.read_text()):
         path, _, anchor = target.partition("#")
         file = (page.parent / path) if path else page
         assert file.exists(), target

@@ -58,7 +58,7 @@ def rows_of(data: bytes) -> dict[bytes, Row]:
 
 def verifies(data: bytes) -> bool:
     """Return True if `kvctl backup verify` accepts the file."""
-    with patch.object(backup_command, "open_input", lambda _: nullcontext(io.BytesIO(data))):
+    with patch.object(backup_command, "standard_input", lambda: io.BytesIO(data)):
         try:
             backup_command.backup(QUIET, ["verify", "-"])
         except CliError:

@@ -160,6 +160,7 @@ EXEMPT: dict[str, tuple[str, ...]] = {
     "It is read once, and `SMALL` has the derived `IDLE`.": ("CLIENT_SESSION_IDLE_MS_MAX",),
     "The clock faults exceed it already.": ("CLOCK_SKEW_MS_MAX",),
     "The checker compares a lease's list with all its keys.": ("KEYSPACE_LEASE_KEYS_LISTED_MAX",),
+    "It matters only to keyspaces, and `SMALL_FOR_KEYSPACES` sets it.": ("KEYSPACE_DELETE_WORK_MAX",),
     COMPILED: (
         "RANGE_RESPONSE_SIZE_BYTES_MAX",
         "BATCH_RESPONSE_SIZE_BYTES_MAX",
