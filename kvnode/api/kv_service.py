@@ -16,8 +16,9 @@ from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.api.admission import AdmissionController, Admitted
 from kvnode.api.batch import Batch
+from kvnode.api.large_requests import SMALL_REQUEST_PARTS_MAX, LargeRequests
 from kvnode.api.lease_handlers import LeaseHandlers
-from kvnode.api.methods import Method, may_write
+from kvnode.api.methods import KEYSPACES_SERVICE, Method, may_write
 from kvnode.api.validation import kv, lease, txn
 from kvnode.codec.messages import (
     BatchRequest,
@@ -78,6 +79,7 @@ class KvService:
         self.responses = ResponseMemory(services.driver.loop)
         self._queue: deque[_Request] = deque()
         self._started_in_iteration = 0
+        self._large_requests = LargeRequests(services.driver.loop)
 
     @property
     def in_flight(self) -> int:
@@ -92,9 +94,24 @@ class KvService:
         admission = self.admission
         if method.is_renewal or not admission.should_reject(self.services.driver.time(), user=user):
             return True
+        self._reject(method, call)
+        return False
+
+    def _reject(self, method: Method, call: Call) -> None:
+        admission = self.admission
         call.reject(admission.error, admission.trailers, partial(self._should_shed, method.label))
         self.instrumentation.count_rejected(method.label, admission.error)
-        return False
+
+    def may_parse(self, method: Method, message: bytes) -> bool:
+        """Return False if an admitted request must be passed to `wait_for_turn`, because it is large."""
+        return not _may_be_large(method, len(message)) or self._large_requests.may_start(message)
+
+    def wait_for_turn(
+        self, method: Method, call: Call, sender: str, size_bytes: int, start: Callable[[], None]
+    ) -> None:
+        """Call `start` in a later loop iteration, or fail the call if too many large requests wait."""
+        if not self._large_requests.add(sender, call, size_bytes, start):
+            self._reject(method, call)
 
     def _should_shed(self, label: str, now: Seconds) -> bool:
         if not self.admission.should_reject(now, is_flood=True):
@@ -134,7 +151,12 @@ class KvService:
         served = _Request(self, call, request, context, admitted)
         call.on_cancel = served.cancel
         # A peer's message is started as a whole, so that a forwarded batch stays a batch.
-        if call.hops or method.is_renewal:
+        # Large requests must not gather in the queue, because they have had their turn already.
+        if (
+            call.hops
+            or method.is_renewal
+            or (_may_be_large(method, size_bytes) and self._large_requests.is_busy)
+        ):
             served.start()
         else:
             self._start_or_queue(served)
@@ -222,6 +244,10 @@ class KvService:
             services.router.operation if isinstance(request, kv_pb2.OperationRequest) else self._leases.serve
         )
         return CoroutineOperation(services, context, partial(serve, request, context))
+
+
+def _may_be_large(method: Method, size_bytes: int) -> bool:
+    return size_bytes > SMALL_REQUEST_PARTS_MAX and method.service == KEYSPACES_SERVICE  # A part has a byte.
 
 
 def _token_of(request: Any) -> bytes:
