@@ -87,6 +87,8 @@ class KvGuard:
         # Only the access policy may fill this field, which goes into the log without validation.
         if isinstance(request, KeyspaceRequest):
             request.allowed_prefixes = []
+            # The name is copied into every key before it is validated. A name of this length stays invalid.
+            request.keyspace = request.keyspace[:80]
         elif type(request) is kv_pb2.RevokeRequest:
             request.ClearField("allowed_prefixes")
         is_audited = self._authorizer.is_audited(caller)

@@ -25,11 +25,18 @@ from kvnode.api.auth.kv_guard import KvGuard
 from kvnode.api.client_calls import ClientCall
 from kvnode.api.methods import KEYSPACE
 from kvnode.backup.coordinator import header_of
-from kvnode.codec.messages import EtcdPutRequest, EtcdRangeRequest, KeyspaceRequest
+from kvnode.codec.messages import (
+    EtcdCompare,
+    EtcdPutRequest,
+    EtcdRangeRequest,
+    EtcdTxnRequest,
+    KeyspaceRequest,
+)
 from kvnode.config.settings import Config, ConfigError
 from kvnode.doctor.certificates import check_certificates
 from kvnode.doctor.target import inspect_target
 from kvnode.errors import ChangeRefused, InvalidRequest, OutcomeUnknown, Unauthenticated, Unavailable
+from kvnode.etcd.validation import check_request
 from kvnode.membership.generation import inherited_rules
 from kvnode.process import cert_reloader
 from kvnode.process.cert_reloader import CertificateReloader
@@ -201,7 +208,7 @@ async def test_an_anonymous_call_in_flight_gets_no_response_once_the_keyspace_ha
 ) -> None:
     """A node that lags admits a read, and then receives the rules together with the read index."""
     node = node_with({}, AccessRules())
-    service: Any = SimpleNamespace(admit=lambda *_: True, serve=lambda *_: None)
+    service: Any = SimpleNamespace(admit=lambda *_: True, may_parse=lambda *_: True, serve=lambda *_: None)
     guard = KvGuard(node, MethodAuthorizer(node, KEYSPACE.path, "k"), KEYSPACE, service)
     calls = [ClientCall({}, (), REMOTE, None) for _ in range(2)]
     for call in calls:
@@ -210,6 +217,27 @@ async def test_an_anonymous_call_in_flight_gets_no_response_once_the_keyspace_ha
     assert calls[0].checked(b"response") == b"response"
     node.apply_cluster_map(ClusterMap(access=rules_with(admins=("other/a", "k/a"))))
     assert isinstance(calls[1].checked(b"response"), error)
+
+
+@pytest.mark.interpreted
+async def test_an_invalid_keyspace_name_is_not_copied_for_each_operation() -> None:
+    """Authorization, auditing and sampling build the native keys before the request is validated."""
+    node = node_with({}, rules_with({"add_token": token_of("root")}, admins=("root",)))
+    served: list[Any] = []
+    service: Any = SimpleNamespace(
+        admit=lambda *_: True, may_parse=lambda *_: True, serve=lambda *given: served.append(given[2])
+    )
+    guard = KvGuard(node, MethodAuthorizer(node, KEYSPACE.path), KEYSPACE, service)
+    txn = EtcdTxnRequest(compare=[EtcdCompare(key=b"a")] * 200)
+    message = KeyspaceRequest(keyspace="k" * 20_000, txn=txn).encode()
+    tracemalloc.start()
+    try:
+        guard.on_call(ClientCall(TLS, BEARER, REMOTE, None), message)
+        assert tracemalloc.get_traced_memory()[1] < 1_000_000
+    finally:
+        tracemalloc.stop()
+    with pytest.raises(InvalidRequest, match="is not a valid name"):
+        check_request(served[0], 1)
 
 
 async def test_a_client_ca_cannot_multiply_the_limits_of_a_user() -> None:
