@@ -25,6 +25,7 @@ from starlette.staticfiles import StaticFiles
 from kvclient import CompareFailed
 from kvcommon.keyspaces import split_key
 from kvctl.cli.errors import CliError, ExitCode, not_found, usage
+from kvctl.cli.format import count_text
 from kvctl.cli.output import Encoding
 from kvctl.console import keys, latency, palette
 from kvctl.console.overview import headline_of, nodes_of
@@ -32,6 +33,7 @@ from kvctl.console.playground import DELAY_MS, FAULT_S, HOT_KEY, Controls
 from kvctl.console.rendering import render, url
 from kvctl.console.sources import Sources
 from kvctl.console.timeline import timeline_of
+from kvctl.playground.cluster import PlaygroundError
 from kvctl.remote.keyspaces import KeyspaceClient
 
 FORM_SIZE_BYTES_MAX = 1024 * 1024
@@ -41,7 +43,12 @@ TRACES_FRESH_S = 5
 HISTORY_MAX = 20
 CHANGE_TIMEOUT_S = 30
 """A change that times out has an unknown outcome, so it gets more time than a query."""
-STATUS_CODES = {ExitCode.NOT_FOUND: 404, ExitCode.USAGE: 400, ExitCode.REFUSED: 403}
+STATUS_CODES = {
+    ExitCode.NOT_FOUND: 404,
+    ExitCode.USAGE: 400,
+    ExitCode.REFUSED: 403,
+    ExitCode.COMPARE_FAILED: 409,
+}
 
 
 class Fields(dict[str, bytes]):
@@ -66,11 +73,11 @@ class Fields(dict[str, bytes]):
                 return number
         raise usage(f"{name} must be a number of milliseconds, but is {self.text(name)!r}")
 
-    def revision(self) -> int:
-        """Return the revision that a change expects. It is mandatory, so that nothing is overwritten."""
-        if not self["revision"].isdigit() or len(self["revision"]) > 19:
-            raise usage("the form does not contain the key's revision", "open the key again")
-        return int(self["revision"])
+    def seen(self, name: str) -> int:
+        """Return the revision or the count that the user has seen. No change is made without it."""
+        if not self[name].isdigit() or len(self[name]) > 19:
+            raise usage(f"the form does not contain the {name}", "open the page again")
+        return int(self[name])
 
 
 class Visit:
@@ -96,11 +103,29 @@ class Visit:
                     "start it with kvctl ui --write",
                 )
             return view(self)
+        except PlaygroundError as error:
+            return self._failure(CliError(ExitCode.PLAYGROUND, "PLAYGROUND", error.message, error.hint))
         except CliError as error:
-            # htmx shows only successful responses. Polling lets the page return when the cluster does.
-            status = 200 if self._is_poll else STATUS_CODES.get(error.code, 503)
-            retries = self._is_get and error.code is ExitCode.UNAVAILABLE
-            return self._page("error", status, error=error, poll_s=2 if retries else 0)
+            return self._failure(error)
+
+    def _failure(self, error: CliError) -> Response:
+        # htmx shows only successful responses. Polling lets the page return when the cluster does.
+        status = 200 if self._is_poll else STATUS_CODES.get(error.code, 503)
+        retries = self._is_get and error.code is ExitCode.UNAVAILABLE
+        draft, is_hex = self._draft()
+        return self._page(
+            "error", status, error=error, draft=draft, is_hex=is_hex, poll_s=2 if retries else 0
+        )
+
+    def _typed(self) -> bytes:
+        # A browser sends every line break as CR LF. Values that contain a CR are edited as hex.
+        return self._form["value"].replace(b"\r\n", b"\n")
+
+    def _draft(self) -> tuple[str, bool]:
+        """Return what the user has submitted as a value, and whether it is hex."""
+        if self._form.text("encoding") == "hex":
+            return self._typed().decode(errors="replace"), True
+        return keys.draft_of(self._typed())
 
     def _page(self, template: str, status: int = 200, /, **values: Any) -> Response:
         sources = self._sources
@@ -193,17 +218,17 @@ class Visit:
         cluster = self._sources.require_cluster()
         prefix = self._query["prefix"]
         start = self._query["start"]
-        values: dict[str, Any] = {"prefix": prefix, "start": start, "poll_s": 2}
+        values: dict[str, Any] = {"prefix": prefix, "start": start or self._query["token"], "poll_s": 2}
         try:
             with cluster.client() as client:
-                read = partial(keys.browse, client, prefix, start)
+                read = partial(keys.browse, client, prefix, start, token=self._query["token"])
                 listing, is_stale = keys.read_best(read, self._has_leaders())
         except CliError as error:
             cluster.identity.read()  # The page offers the prefixes that the user may read.
             return self._page("keys", listing=None, is_stale=False, error=error, **values)
         return self._page("keys", listing=listing, is_stale=is_stale, error=None, **values)
 
-    def key(self, status: int = 200, rejected: str | None = None) -> Response:
+    def key(self, status: int = 200, is_rejected: bool = False) -> Response:
         cluster = self._sources.require_cluster()
         key = self._query["key"]
         self._url = url("key", self._query)  # After a conflict, the request's URL is that of the change.
@@ -221,9 +246,11 @@ class Visit:
             except CliError as error:
                 history = error
         value = item.value if item else b""
-        text = keys.plain_text(value)
-        is_hex = text is None if rejected is None else self._form.text("encoding") == "hex"
-        draft = value.hex(" ") if text is None else text
+        is_editable = len(value) <= keys.SHOWN_SIZE_BYTES_MAX
+        if status == 409 and (is_stale or not is_editable):  # The page would have no editor to say so.
+            message = "another client has changed this key, so nothing was written"
+            raise CliError(ExitCode.COMPARE_FAILED, "COMPARE_FAILED", message, "open the key again")
+        draft, is_hex = self._draft() if is_rejected else keys.draft_of(value if is_editable else b"")
         return self._page(
             "key",
             status,
@@ -232,45 +259,63 @@ class Visit:
             is_stale=is_stale,
             has_history=split_key(key) is not None,
             history=history,
-            is_editable=len(value) <= keys.SHOWN_SIZE_BYTES_MAX,
+            is_editable=is_editable,
             is_hex=is_hex,
-            draft=draft if rejected is None else rejected,
+            draft=draft,
             is_conflict=status == 409,
             poll_s=2 if history is None else 0,  # Reading a history scans the keyspace's changes.
         )
 
     def save_key(self) -> Response:
         key = self._query["key"]
-        # A browser sends every line break as CR LF. Values that contain a CR are edited as hex.
-        value = self._form["value"].replace(b"\r\n", b"\n")
-        text = value.decode(errors="replace")
+        value = self._typed()
         if self._form.text("encoding") == "hex":
-            value = Encoding.HEX.decode(text, "the value")
+            value = Encoding.HEX.decode(value.decode(errors="replace"), "the value")
+        self._sources.check_cluster()
         with self._sources.require_cluster().client() as client:
             try:
-                client.put(key, value, if_revision=self._form.revision(), timeout=CHANGE_TIMEOUT_S)
+                client.put(key, value, if_revision=self._form.seen("revision"), timeout=CHANGE_TIMEOUT_S)
             except CompareFailed:
-                return self.key(409, text)
+                return self.key(409, is_rejected=True)
         return RedirectResponse(url("key", key=key), 303)
 
-    def confirm_delete(self) -> Response:
+    def confirm_delete(self, status: int = 200) -> Response:
         prefix = self._prefix_to_delete()
+        if "deleted" in self._query:
+            return self._page("delete", prefix=prefix, deleted=self._query.seen("deleted"))
         with self._sources.require_cluster().client() as client:
             count = client.count(prefix=prefix, timeout=CHANGE_TIMEOUT_S)
             first = client.range_page(prefix=prefix, limit=5, keys_only=True).items
-        return self._page("delete", prefix=prefix, count=count, first=first, deleted=None)
+        return self._page(
+            "delete", status, prefix=prefix, count=count, first=first, deleted=None, has_grown=status == 409
+        )
 
     def delete(self) -> Response:
+        self._sources.check_cluster()
+        if not (key := self._query["key"]):
+            return self._delete_prefix()
         with self._sources.require_cluster().client() as client:
-            if key := self._query["key"]:
-                try:
-                    client.delete(key, if_revision=self._form.revision(), timeout=CHANGE_TIMEOUT_S)
-                except CompareFailed:
-                    return self.key(409)
-                return RedirectResponse(url("key", key=key), 303)
-            prefix = self._prefix_to_delete()
-            deleted = client.delete_prefix(prefix, timeout=CHANGE_TIMEOUT_S)
-        return self._page("delete", prefix=prefix, deleted=deleted)
+            try:
+                client.delete(key, if_revision=self._form.seen("revision"), timeout=CHANGE_TIMEOUT_S)
+            except CompareFailed:
+                return self.key(409)
+        return RedirectResponse(url("key", key=key), 303)
+
+    def _delete_prefix(self) -> Response:
+        prefix = self._prefix_to_delete()
+        confirmed = self._form.seen("count")
+        progress = [0]
+        try:
+            with self._sources.require_cluster().client() as client:
+                if client.count(prefix=prefix, timeout=CHANGE_TIMEOUT_S) > confirmed:
+                    return self.confirm_delete(409)
+                deleted = client.delete_prefix(prefix, on_progress=progress.append, timeout=CHANGE_TIMEOUT_S)
+        except CliError as error:
+            if progress[-1]:
+                error.message += f"; {count_text(progress[-1], 'key')} had been deleted by then"
+            raise
+        # Without a redirect, reloading the result would delete the keys that were written since.
+        return RedirectResponse(url("delete", prefix=prefix, deleted=deleted), 303)
 
     def _prefix_to_delete(self) -> bytes:
         if not self._query["prefix"]:
@@ -304,7 +349,10 @@ class Visit:
         )
 
     def control(self) -> Response:
-        self._controls().perform(self._form.text("action"), self._form.text("target"))
+        action = self._form.text("action")
+        if action != "stop-load":
+            self._sources.check_cluster()
+        self._controls().perform(action, self._form.text("target"))
         return RedirectResponse("playground", 303)
 
 

@@ -4,7 +4,8 @@ The console acts with the user's credentials, so it must keep out other local us
 
 - The printed URL contains a random token, which the browser exchanges for an HttpOnly, SameSite cookie.
 - A browser sends a host's cookies to all of its ports. The cookie is therefore limited to a random path,
-  which a server on another port does not know. The path alone grants nothing, so links are not secret.
+  which a server on another port does not know. The path alone grants nothing, but a local user who learns
+  it could lure the browser to another port, so links are confidential too.
 - The `Host` header must name the loopback interface, which defeats DNS rebinding.
 - Other ports count as the same site, so `Origin` and `Sec-Fetch-Site` must name the console itself.
 """

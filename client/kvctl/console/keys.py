@@ -17,6 +17,8 @@ Consistency = Literal["strong", "eventual"]
 ROWS_MAX = 50
 CALLS_MAX = 25
 """The most range reads for one page. Each large folder needs one or two."""
+READ_SIZE_BYTES_MAX = 4 * 1024 * 1024
+"""A page ends once it has read values of this size, because it is read again every few seconds."""
 SEPARATOR = b"/"
 SHOWN_SIZE_BYTES_MAX = 64 * 1024
 DUMP_SIZE_BYTES_MAX = 4096
@@ -38,6 +40,8 @@ class Listing:
     entries: Sequence[Entry]
     next_start: bytes | None
     """The start of the next page, or None on the last page."""
+    next_token: bytes = b""
+    """The page token with which the next page skips the deleted keys that this one has scanned."""
 
 
 class Shown(NamedTuple):
@@ -59,11 +63,13 @@ def read_best(read: Callable[[Consistency], Result], has_leaders: bool) -> tuple
     return read("eventual"), True
 
 
-def browse(client: Client, prefix: bytes, start: bytes, consistency: Consistency) -> Listing:
+def browse(
+    client: Client, prefix: bytes, start: bytes, consistency: Consistency, token: bytes = b""
+) -> Listing:
     """List the keys and folders below `prefix` from `start` on, and skip the keys within each folder."""
     entries: list[Entry] = []
     limit = ROWS_MAX + 1
-    token = b""
+    size_bytes = 0
     for _ in range(CALLS_MAX):
         page = client.range_page(
             prefix=prefix, start=start, limit=limit, page_token=token, consistency=consistency
@@ -84,7 +90,10 @@ def browse(client: Client, prefix: bytes, start: bytes, consistency: Consistency
             start = last.key + b"\0" if last.item else last.key[:-1] + bytes([SEPARATOR[0] + 1])
             # Large folders make most of a page useless, so the next one is smaller.
             limit = min(ROWS_MAX + 1, 4 * (len(entries) - known))
-    return Listing(entries, start)
+        size_bytes += sum(len(item.value) for item in page.items)
+        if size_bytes >= READ_SIZE_BYTES_MAX:
+            break
+    return Listing(entries, start, token)
 
 
 def breadcrumbs(key: bytes) -> list[tuple[bytes, bytes]]:
@@ -100,6 +109,12 @@ def plain_text(value: bytes) -> str | None:
     except UnicodeDecodeError:
         return None
     return text if printable(text, keep="\n\t") == text else None
+
+
+def draft_of(value: bytes) -> tuple[str, bool]:
+    """Return the content of a text field that preserves a value, and whether that content is hex."""
+    text = plain_text(value)
+    return (value.hex(" "), True) if text is None else (text, False)
 
 
 def preview(value: bytes) -> str:
@@ -124,12 +139,20 @@ def shown(value: bytes) -> Shown:
 
 
 def _indented(text: str) -> str | None:
-    """Indent a JSON object or array. Return None for other text, or if parsing would alter the content."""
+    """Indent a JSON object or array. Return None for other text.
+
+    The text is returned as it is if parsing would alter its content, or if the result is too long to show.
+    """
     try:
         document = json.loads(text)
         if not isinstance(document, dict | list):
             return None
-        indented = json.dumps(document, indent=2, ensure_ascii=False)
+        indented = ""
+        # The indentation of a deeply nested document can be a thousand times as long as the document.
+        for part in json.JSONEncoder(indent=2, ensure_ascii=False).iterencode(document):
+            indented += part
+            if len(indented) > SHOWN_SIZE_BYTES_MAX:
+                return text
         # Parsing drops repeated names and rounds long numbers.
         before, after = (json.loads(one, object_pairs_hook=list, parse_float=str) for one in (text, indented))
     except (ValueError, RecursionError):

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from kvclient import Client, Increment, KvError
-from kvctl.cli.errors import CliError, ExitCode, usage
+from kvctl.cli.errors import CliError, usage
 from kvctl.cli.format_faults import ends_in, fault_text
 from kvctl.cli.options import Context
 from kvctl.playground.cluster import Node, Playground, PlaygroundError
@@ -107,6 +107,8 @@ class Controls:
         self._context = context
         self._playground = Playground(context.playground)
         self._mutex = threading.Lock()
+        self._paused: dict[str, int | None] = {}
+        """The process id of each node that this console has paused and not resumed."""
         self.loads = {
             "mixed": Load(context, _mixed_operation),
             "contended": Load(context, _contended_operation),
@@ -128,14 +130,21 @@ class Controls:
         return found
 
     def perform(self, action: str, target: str) -> None:
-        """Apply an action to the node or the load that `target` names. Raise `CliError` if it fails."""
+        """Apply an action to the node or the load that `target` names.
+
+        Raises:
+            CliError: The action is unknown, or a node has refused a fault.
+            PlaygroundError: The node is unknown, or its process has not followed.
+        """
         with self._mutex:
-            try:
-                self._perform(action, target)
-            except PlaygroundError as error:
-                raise CliError(ExitCode.PLAYGROUND, "PLAYGROUND", error.message, error.hint) from None
+            self._perform(action, target)
 
     def close(self) -> None:
+        """Resume the paused nodes, whose ports would otherwise accept calls forever, and stop the loads."""
+        for name, pid in self._paused.copy().items():
+            with suppress(PlaygroundError):
+                if self._playground.node(name).pid == pid:
+                    self._playground.resume(name)
         for load in self.loads.values():
             load.stop()
 
@@ -149,7 +158,11 @@ class Controls:
         }
         faults = {"slow-disk": disk_fault(delay_ms=DELAY_MS), "slow-link": link_fault(delay_ms=DELAY_MS)}
         if action in signals:
-            signals[action](playground.node(target).name)
+            node = playground.node(target)
+            self._paused.pop(node.name, None)
+            if action == "pause":
+                self._paused[node.name] = node.pid
+            signals[action](node.name)
         elif action in faults or action == "heal":
             address = playground.node(target).address
             with FaultClient(self._context.timeout_s) as client:

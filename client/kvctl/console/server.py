@@ -14,6 +14,8 @@ from kvctl.console.sources import Sources
 
 HOST = "127.0.0.1"
 SHUTDOWN_S_MAX = 2
+HEAD_SIZE_BYTES_MAX = 128 * 1024
+"""The size of a request's line and headers. A URL holds up to three escaped keys, and htmx repeats it."""
 
 
 class Server:
@@ -38,6 +40,7 @@ class Server:
         config = uvicorn.Config(
             guard,
             access_log=False,  # It would contain the token and keys.
+            h11_max_incomplete_event_size=HEAD_SIZE_BYTES_MAX,
             log_config=None,
             lifespan="off",
             loop="asyncio",

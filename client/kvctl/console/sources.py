@@ -9,20 +9,21 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from kvapi.v1 import access_pb2, access_pb2_grpc
+from kvapi.v1 import access_pb2, access_pb2_grpc, cluster_pb2
 from kvclient import Client, KvError
 from kvctl.activity.leases import Leases, fetch_leases
 from kvctl.activity.locks import Locks, fetch_locks, readable_prefixes
 from kvctl.activity.superseded import fetch_superseded
 from kvctl.activity.top import fetch_top
 from kvctl.activity.transactions import fetch_transactions
-from kvctl.cli.errors import CliError, successes, usage
+from kvctl.cli.errors import CliError, ExitCode, successes, usage
 from kvctl.cli.options import Context
 from kvctl.console.feed import Feed
 from kvctl.console.latency import Traces
 from kvctl.console.playground import Controls
 from kvctl.console.traffic import TrafficMeter
 from kvctl.health import Examination, examine
+from kvctl.playground.cluster import Playground
 from kvctl.remote.admin import Admin
 from kvctl.remote.store import failure_of, open_client
 from kvctl.traces.latency import Snapshot, read_latency
@@ -156,6 +157,31 @@ class Sources:
                 "run kvctl ui without files, or add --endpoints",
             )
         return self.cluster
+
+    def check_cluster(self) -> None:
+        """Raise `CliError` if another cluster responds at the address of a playground's stopped node.
+
+        A playground is writable by default, and a port-forward to another cluster may have taken its port.
+        """
+        cluster = self.require_cluster()
+        if cluster.context.playground is None:
+            return
+        playground = Playground(cluster.context.playground)
+        own = {node.address for node in playground.nodes if node.state in ("running", "paused")}
+        others = [address for address in cluster.endpoints if address not in own]
+        request = cluster_pb2.TopologyRequest()
+        with Admin(others, cluster.context.timeout_s) as admin:
+            found = admin.each(
+                others, lambda stub, timeout_s: stub.Topology.future(request, timeout=timeout_s)
+            )
+        for address, topology in successes(found).items():
+            if topology.cluster_id != playground.cluster_id:
+                raise CliError(
+                    ExitCode.REFUSED,
+                    "WRONG_CLUSTER",
+                    f"the node at {address} belongs to another cluster, so nothing was changed",
+                    f"to change that cluster, run kvctl ui --endpoints {address} --write",
+                )
 
     def close(self) -> None:
         for resource in (self.controls, self.traces, self.cluster):

@@ -35,7 +35,7 @@ class SortedKeys:
     def range_page(self, *, prefix: bytes, start: bytes, limit: int, **_: Any) -> Any:
         found = [name for name in self.names if name.startswith(prefix) and name >= start]
         self.returned += len(found[:limit])
-        items = [SimpleNamespace(key=name) for name in found[:limit]]
+        items = [SimpleNamespace(key=name, value=b"") for name in found[:limit]]
         return SimpleNamespace(items=items, next_page_token=b"more" * (len(found) > limit))
 
 
