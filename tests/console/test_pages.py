@@ -59,6 +59,8 @@ def test_overview_shows_a_healthy_cluster_and_its_traffic(tab: Tab, shared: Setu
     tab.see("The cluster is healthy: one node may be stopped without an outage.")
     tab.see("became the leader of shard", "#timeline")
     tab.see("per second", "figure")
+    tab.page.get_by_text("Leaders of each shard").click()
+    tab.see("n", "#shard-lanes .lane text")
     tab.page.wait_for_function("() => [...charts.values()].every((chart) => chart.data[0].length > 1)")
     assert tab.page.locator("#nodes tbody tr").count() == 3
     assert tab.page.locator(".chart canvas").count() == 3
@@ -189,6 +191,9 @@ def test_latency_names_a_slow_disk_or_link(
     tab.page.locator("a.request").first.click()
     tab.see("Put took", ".why")
     tab.see("admin", "#participants")
+    tab.click("‹ Latency")
+    tab.see("The selected", "#selected")
+    assert tab.page.input_value("[name=operation]") == "put"
 
 
 def test_heat_map_is_selected_by_mouse_and_keyboard_and_leads_to_a_transaction(
@@ -314,11 +319,13 @@ def test_console_follows_a_failover_and_stays_useful_without_a_majority(tab: Tab
         tab.see("the spans of n1 are missing")
         tab.click("Activity")
         tab.see("May be stale", "#locks")
+        tab.see("n1 and n2 did not respond", "#transactions")
         tab.click("Playground")
         tab.click("Kill n3")
         tab.click("Overview")
         tab.see("No node responds.")
         tab.see("Stale for", "#nodes")
+        tab.see("Start the playground's nodes")
     finally:
         shared.cluster.up()
     tab.see("The cluster is healthy")

@@ -38,6 +38,8 @@ FORM_SIZE_BYTES_MAX = 1024 * 1024
 WINDOWS_S = {"15 min": 900, "1 h": 3600, "1 day": 86_400, "all": None}
 TRACES_FRESH_S = 5
 """Opening the latency page fetches the traces again if they are older."""
+AREA = ("from", "to", "min", "max")
+"""The fields of a query that select an area of the heat map."""
 HISTORY_MAX = 20
 CHANGE_TIMEOUT_S = 30
 """A change that times out has an unknown outcome, so it gets more time than a query."""
@@ -136,13 +138,15 @@ class Visit:
             "traffic": traffic,
             "timeline": traffic.value and timeline_of(traffic.value.availability(WINDOWS_S[window])),
             "window": window,
+            # The page then asks again as soon as it has loaded, instead of a second later.
+            "is_incomplete": health.value is None or traffic.value is None,
             "windows": WINDOWS_S,
         }
 
     # Latency.
 
     def latency(self) -> Response:
-        area = latency.Area(*map(self._query.number, ("from", "to", "min", "max")))
+        area = latency.Area(*map(self._query.number, AREA))
         filters = {name: self._query.text(name) for name in latency.FILTERS}
         feed = self._sources.traces
         reading = feed.read(0)
@@ -156,7 +160,12 @@ class Visit:
             with traces.mutex:
                 analysis = latency.analyse(traces.store, filters, area, latency.LISTED_MAX)
         poll_s = 0.3 if reading.is_loading else 0
-        return self._page("latency", reading=reading, analysis=analysis, filters=filters, poll_s=poll_s)
+        values = {"reading": reading, "analysis": analysis, "filters": filters}
+        return self._page("latency", selection=self._selection(), poll_s=poll_s, **values)
+
+    def _selection(self) -> dict[str, bytes]:
+        """Return the filter and the area. A trace's URL keeps them, so that the user can return to them."""
+        return {name: self._query[name] for name in (*latency.FILTERS, *AREA)}
 
     def trace(self) -> Response:
         trace_id = self._query.text("id")
@@ -166,13 +175,13 @@ class Visit:
         for may_refresh in (not self._is_poll, False):
             reading = feed.read()
             if reading.is_loading:
-                return self._page("trace", view=None, poll_s=0.3)
+                return self._page("trace", view=None, selection=self._selection(), poll_s=0.3)
             failure = reading.error or not_found("no traces have been read yet")
             if traces := reading.value:
                 try:
                     with traces.mutex:
                         view = latency.trace_view(traces.store, trace_id, self._query.text("span"))
-                    return self._page("trace", view=view)
+                    return self._page("trace", view=view, selection=self._selection())
                 except CliError as error:
                     failure = traces.failure or error
             if not may_refresh:

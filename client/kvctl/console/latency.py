@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -21,7 +21,7 @@ from kvctl.traces.latency import Snapshot
 from kvctl.traces.node import Node
 from kvctl.traces.read import ReadStatus
 from kvctl.traces.span import Span
-from kvctl.traces.store import TraceStore
+from kvctl.traces.store import TYPICAL_COUNT_MIN, UNBIASED, TraceStore
 from kvctl.traces.tree import Trace
 from kvctl.traces.waterfall import Row
 
@@ -31,7 +31,8 @@ SHADES = 6
 DURATION_NS_MIN = 10_000
 """Shorter requests are drawn in the lowest row."""
 SLOWEST_QUANTILE = 0.9
-"""Without a selection, the requests from this quantile on are analysed."""
+"""Without a selection, the requests from this quantile of the random sample on are analysed. With a quantile
+of all traces, an incident would be compared with itself, and nothing would stand out."""
 LISTED_MAX = 10
 FINDINGS_MAX = 6
 NODE_SHARE_MIN = 0.2
@@ -152,7 +153,9 @@ def analyse(store: TraceStore, filters: Mapping[str, str], area: Area, listed_ma
         population.add("consistency = ?", consistency)
     (extent,) = store.query(
         f"""select count(*) as total, min(start_ns) // 1000000 as from_ms, max(start_ns) // 1000000 as to_ms,
-          quantile_disc(duration_ns, {SLOWEST_QUANTILE}) / 1e6 as slow_ms
+          if(count(*) filter ({UNBIASED}) >= {TYPICAL_COUNT_MIN},
+             quantile_disc(duration_ns, {SLOWEST_QUANTILE}) filter ({UNBIASED}),
+             quantile_disc(duration_ns, {SLOWEST_QUANTILE})) / 1e6 as slow_ms
         from requests where {population.where}""",
         population.parameters,
     )
@@ -232,8 +235,8 @@ class TraceView:
 
     trace: Trace
     requests: Sequence[SlowRequest]
-    participants: Sequence[Span]
-    """The spans in which nodes served the requests or their parts, such as a transaction's shards."""
+    participants: Sequence[tuple[Span, int | None]]
+    """The spans in which nodes served the requests or their parts, each with its shard."""
 
 
 def trace_view(store: TraceStore, trace_id: str, span_id: str) -> TraceView:
@@ -242,10 +245,19 @@ def trace_view(store: TraceStore, trace_id: str, span_id: str) -> TraceView:
     requests = sorted(trace.requests() or trace.roots, key=lambda node: node.span.span_id != span_id)
     shown = requests[:LISTED_MAX]
     served = {
-        node.span.span_id: node.span for request in shown for node in request.walk() if _is_participant(node)
+        span.span_id: (span, shard) for request in shown for span, shard in _participants(request, None)
     }
-    participants = sorted(served.values(), key=lambda span: span.start_ns)[: gather.ROWS_MAX]
+    participants = sorted(served.values(), key=lambda entry: entry[0].start_ns)[: gather.ROWS_MAX]
     return TraceView(trace, [gather.slow_request(store, trace, node) for node in shown], participants)
+
+
+def _participants(node: Node, shard: int | None) -> Iterator[tuple[Span, int | None]]:
+    """Yield the participants in a subtree. Only the caller records the shard of a refused call."""
+    shard = shard if node.span.shard is None else node.span.shard
+    if _is_participant(node):
+        yield node.span, shard
+    for child in node.children:
+        yield from _participants(child, shard)
 
 
 def _is_participant(node: Node) -> bool:

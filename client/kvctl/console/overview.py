@@ -52,6 +52,7 @@ class Transfer:
     share: float | None
     """The fraction that is done, or None if that is unknown."""
     remark: str
+    is_waiting: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +72,8 @@ def headline_of(reading: Reading[Examination]) -> Headline:
         )
     if reading.error is not None:
         advice = "Check that the nodes are running and that this machine can reach them."
-        return Headline("bad", "Unreachable", "No node responds.", advice, [reading.error.message])
+        details = [text for text in (reading.error.message, reading.error.hint) if text]
+        return Headline("bad", "Unreachable", "No node responds.", advice, details)
     if reading.value is None or reading.is_stale:
         return Headline("neutral", "Connecting", "The console is waiting for the nodes to respond.")
     health = reading.value.health
@@ -170,7 +172,8 @@ def _transfers(examination: Examination, placement: cluster_pb2.NodesResponse | 
         for shards, direction in ((node.arriving, "to"), (node.leaving, "off")):
             if shards:
                 subject = f"Shards {numbers_text(shards)} move" if shards[1:] else f"Shard {shards[0]} moves"
-                transfers.append(Transfer(f"{subject} {direction} {node.member.name}", None, node.waits_for))
+                what = f"{subject} {direction} {node.member.name}"
+                transfers.append(Transfer(what, None, node.waits_for, is_waiting=bool(node.waits_for)))
     if placement and placement.waits_for:
-        transfers.append(Transfer("The next move waits", None, placement.waits_for))
+        transfers.append(Transfer("The next move", None, placement.waits_for, is_waiting=True))
     return transfers

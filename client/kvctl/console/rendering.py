@@ -25,7 +25,7 @@ from kvctl.console.latency import on_critical_path
 from kvctl.console.timeline import CAUSES, time_axis
 from kvctl.report.format import count, duration_ms_text, moment_text, percent_text, tick_duration, tick_time
 from kvctl.report.scales import round_up
-from kvctl.traces.format import describe_wait, format_duration
+from kvctl.traces.format import describe_wait, format_duration, join_names
 from kvctl.traces.tables import span_details
 
 
@@ -69,6 +69,7 @@ TEMPLATES.filters |= {
     "iso": time_text,
     "moment": moment_text,
     "ms": duration_ms_text,
+    "names": join_names,
     "ns": format_duration,
     "number": count,
     "numbers": numbers_text,

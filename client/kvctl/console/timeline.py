@@ -20,6 +20,8 @@ LISTED_MAX = 100
 TICKS = 6
 SEGMENT_PERCENT_MIN = 0.3
 """A short outage is drawn this wide, so that it stays visible."""
+CHARACTER_PERCENT = 1.3
+"""The width of a character on a lane. A name is drawn only if all of it fits."""
 CAUSES = {
     "START": "first election after a start",
     "NODE_FAILED": "the previous leader failed",
@@ -42,6 +44,8 @@ class Segment(NamedTuple):
     width: float
     style: str
     title: str
+    label: str = ""
+    """The text that is drawn in the period."""
 
 
 class Lane(NamedTuple):
@@ -91,11 +95,12 @@ def timeline_of(found: Availability) -> Timeline:
     window = found.window
     names = sorted((node.name for node in found.nodes), key=natural_order)
 
-    def segment(interval: Interval, style: str, title: str) -> Segment:
+    def segment(interval: Interval, style: str, title: str, label: str = "") -> Segment:
         width = max(SEGMENT_PERCENT_MIN, 100 * interval.ms / max(window.ms, 1))
         start = min(100 - width, 100 * (interval.from_ms - window.from_ms) / max(window.ms, 1))
         when = f" for {duration_ms_text(interval.ms)} from" if interval.ms else " at"
-        return Segment(start, width, style, f"{title}{when} {moment_text(interval.from_ms)}")
+        label = label if (len(label) + 2) * CHARACTER_PERCENT <= width else ""
+        return Segment(start, width, style, f"{title}{when} {moment_text(interval.from_ms)}", label)
 
     def down(outages: Iterable[Outage], title: str) -> list[Segment]:
         return [segment(one.interval, "planned" if one.planned else "failed", title) for one in outages]
@@ -113,7 +118,7 @@ def timeline_of(found: Availability) -> Timeline:
     shards = []
     for shard in found.shards:
         led = [
-            segment(time, palette.node_class(names, name), f"Led by {name}")
+            segment(time, palette.node_class(names, name), f"Led by {name}", name)
             for name, time in shard.leaderships
         ]
         shards.append(Lane(f"Shard {shard.shard}", led + down(shard.outages, "No leader"), shard.figures))

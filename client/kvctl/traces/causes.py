@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
+from kvctl.cli.format import count_text
 from kvctl.traces.critical_path import Part, Step
 from kvctl.traces.format import format_duration, join_names, times
 from kvctl.traces.node import Node
@@ -152,10 +153,10 @@ def _writes_before(related: Iterable[Span], nodes: Iterable[Node], parts: Sequen
     ]
     if before:
         longest = max(before, key=lambda span: (span.duration_ns, span.batch_id))
-        records = int(longest.number("kvnode.batch.records"))
+        records = count_text(int(longest.number("kvnode.batch.records")), "record")
         fsync = format_duration(longest.number("kvnode.wal.fsync_us") * 1000)
         took = format_duration(longest.duration_ns)
-        yield f"the previous group commit ({records:,} records) took {took}, including {fsync} of fsync"
+        yield f"the previous group commit ({records}) took {took}, including {fsync} of fsync"
 
 
 def _large_commits(nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str]:

@@ -74,7 +74,10 @@ class Related:
         for span in spans:
             for other in self._related_to(span, shard):
                 if (other.trace_id, other.span_id) not in own:
-                    found[other.trace_id, other.span_id] = other
+                    # A group commit is recorded once for each trace that it has served.
+                    is_commit = other.name == WAL_BATCH and other.batch_id
+                    key = (WAL_BATCH, other.batch_id) if is_commit else (other.trace_id, other.span_id)
+                    found[key] = other
         return sorted(found.values(), key=lambda span: (span.start_ns, span.span_id))
 
     def _related_to(self, span: Span, shard: object) -> Iterable[Span]:

@@ -17,8 +17,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from operator import attrgetter
 from typing import Any, Self
 
-import duckdb
-
 from kvctl.cli.errors import CliError, ExitCode, usage
 from kvctl.traces.critical_path import by_part, critical_path
 from kvctl.traces.diff import Kind, Samples
@@ -32,6 +30,8 @@ from kvctl.traces.tree import Trace, build
 CHUNK = 5_000
 TYPICAL_COUNT_MIN = 5
 """The minimum number of requests from which a typical latency is computed."""
+UNBIASED = "sampled_by not in ('slow', 'failed')"
+"""The condition for requests that were not traced because of their duration or outcome."""
 
 _COLUMNS = {
     "spans": """trace_id VARCHAR, span_id VARCHAR, parent_id VARCHAR, name VARCHAR, kind VARCHAR,
@@ -63,6 +63,8 @@ class TraceStore:
     """A queryable collection of spans. Use it as a context manager to close the database."""
 
     def __init__(self) -> None:
+        import duckdb  # The import is slow, and the console's first page does not need it.
+
         self._database = duckdb.connect(":memory:")
         for table, columns in _COLUMNS.items():
             key = ", primary key (trace_id, span_id)" if table == "spans" else ""
@@ -148,12 +150,13 @@ class TraceStore:
     def typical(self, operation: str, consistency: str, by_client: bool = True) -> Typical | None:
         """Return the median latency for a kind of request, or None if there are too few requests.
 
-        Randomly sampled requests are preferred, because the others were traced for being unusual.
+        Randomly sampled requests are preferred. Requests that were traced for being slow never count, or an
+        incident would be described as usual.
         """
         self.analyse()
         kind = "operation = ? and consistency = ? and by_client = ?"
         parameters = [operation, consistency, by_client]
-        for sampling in ("sampled_by = 'sampled'", "true"):
+        for sampling in ("sampled_by = 'sampled'", UNBIASED):
             chosen = f"requests where {kind} and error = '' and not background and {sampling}"
             ((count, median_ns),) = self._rows(
                 f"select count(*), quantile_disc(duration_ns, 0.5) from {chosen}", parameters
@@ -205,6 +208,8 @@ class TraceStore:
 
     def query(self, sql: str, parameters: Sequence[Any] = ()) -> list[dict[str, Any]]:
         """Run a SQL query and return its rows as dicts. Raises CliError with DuckDB's message if it fails."""
+        import duckdb
+
         self.analyse()
         try:
             cursor = self._database.execute(sql, list(parameters))

@@ -44,6 +44,7 @@ class Row:
     derived: bool = False
     concurrent: bool = False
     error: str = ""
+    shard: int | None = None
 
 
 def rows(trace: Trace, alike_max: int | None = None) -> list[Row]:
@@ -68,10 +69,9 @@ def _rows(
     start_ns = node.start_ns - begin_ns
     name = node.stage if node.derived else node.span.name
     error = "" if node.derived else node.span.error
-    critical_ns = waited[id(node)]
-    yield Row(
-        depth, name, node.where, start_ns, node.duration_ns, critical_ns, node.derived, node.concurrent, error
-    )
+    shard = None if node.derived else node.span.shard
+    times = (start_ns, node.duration_ns, waited[id(node)])
+    yield Row(depth, name, node.where, *times, node.derived, node.concurrent, error, shard)
     omitted = _omitted(node.children, waited, alike_max)
     for child in node.children:
         if id(child) not in omitted:

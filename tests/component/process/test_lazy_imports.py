@@ -51,8 +51,9 @@ def imported_by(code: str, *arguments: str) -> set[str]:
             "duckdb grpc hdrh kvclient kvctl.bench.plan kvctl.console kvctl.traces.store pydantic "
             "jinja2 rich.console starlette uvicorn",
         ),
+        ("import kvctl.console.server", "duckdb"),
     ],
-    ids=["kvnode run", "kvnode entry point", "import kvclient", "all kvctl commands"],
+    ids=["kvnode run", "kvnode entry point", "import kvclient", "all kvctl commands", "console"],
 )
 def test_program_imports_only_what_it_uses(code: str, forbidden: str) -> None:
     """If this test fails, move the import into the function that needs it."""

@@ -14,15 +14,16 @@ from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
 from kvctl.availability.fetch import AvailabilityRecords
 from kvctl.console import keys
 from kvctl.console.feed import Reading
-from kvctl.console.latency import Area, analyse
+from kvctl.console.latency import Area, analyse, trace_view
 from kvctl.console.overview import headline_of, nodes_of
 from kvctl.console.rendering import TEMPLATES
 from kvctl.console.traffic import Traffic, point_between
 from kvctl.health import Examination, evaluate_health
 from kvctl.traces.latency import Snapshot
+from kvctl.traces.related import Related
 from kvctl.traces.store import TraceStore
 from tests.support.reports import ParsedPage
-from tests.support.synthetic_traces import slow_put, usual_puts
+from tests.support.synthetic_traces import Scene, slow_put, trace_id_of, usual_puts
 
 
 class SortedKeys:
@@ -97,6 +98,42 @@ def test_selection_is_distinguished_by_user_and_size() -> None:
     assert sum(cell.requests for cell in found.heat_map.cells) == 50
 
 
+def test_incident_is_compared_with_the_random_sample_and_not_with_itself() -> None:
+    """Every slow request leaves a trace, so an incident soon makes up most of the traces."""
+    slow = [
+        replace(span, attributes={**span.attributes, "user.name": "importer"})
+        for span in usual_puts(40, 100, slow_put())
+    ]
+    with TraceStore() as store:
+        store.add([*usual_puts(10), *slow])
+        found = analyse(store, {}, Area(), 1)
+    assert found is not None
+    assert found.selected >= 40
+    assert [trait.value for trait in found.traits] == ["importer"]
+
+
+def test_participant_that_refused_a_call_has_the_shard_of_its_caller() -> None:
+    scene = Scene()
+    txn = scene.add("KV/Txn", 0, 9, node="n1", kind="server", kvnode__operation="txn")
+    call = scene.add("prepare", 1, 8, txn, node="n1", kvnode__stage="prepare", kvnode__shard=5)
+    scene.add("Peer/Prepare", 2, 3, call, node="n2", kind="server")
+    with TraceStore() as store:
+        store.add(scene.spans)
+        view = trace_view(store, scene.trace_id, "")
+    assert [(span.node, shard) for span, shard in view.participants] == [("n1", None), ("n2", 5)]
+    views: Any = TEMPLATES.get_template("latency_views.html").module
+    assert "prepare shard 5" in ParsedPage(views.waterfall(view.requests[0])).all("table")[0].words
+
+
+def test_group_commit_that_two_traces_have_recorded_is_listed_once() -> None:
+    scenes = [Scene(trace_id_of(number)) for number in range(3)]
+    write = scenes[0].add("wal_write", 0, 5, node="n1", kvnode__batch__id="n1/1/7")
+    copies = [
+        scene.add("kvnode.wal_batch", 0, 5, node="n1", kvnode__batch__id="n1/1/7") for scene in scenes[1:]
+    ]
+    assert len(Related(copies).of([write])) == 1
+
+
 def test_rates_leave_out_a_node_that_has_restarted() -> None:
     def sample(at_s: int, started_ms: int, answered: int, failed: int) -> Traffic:
         answers = [
@@ -130,6 +167,7 @@ def test_overview_shows_zones_degraded_nodes_and_progress() -> None:
         nodes=[{"member": {"name": name}, "zone": "east"} for name in names]
     )
     placement.nodes[0].arriving.append(0)
+    placement.waits_for = "n10 is unhealthy"
     examination = Examination(topology, statuses, evaluate_health(topology, statuses))
     headline = headline_of(Reading(examination))
     assert headline.sentence == "n10 is degraded, because its disk is slow."
@@ -141,6 +179,7 @@ def test_overview_shows_zones_degraded_nodes_and_progress() -> None:
     assert [row.words for row in ParsedPage(views.transfers(nodes)).all("tr")[1:]] == [
         "Shard 0: snapshot from n2 to n10 25 % 3.0 s left",
         "Shard 0 moves to n10 in progress",
+        "The next move waiting n10 is unhealthy",
     ]
     zone, first, second = (row.words for row in ParsedPage(views.node_table(nodes)).all("tr")[1:])
     assert (zone, first.split()[0]) == ("Zone east 2 nodes, 1 leader", "n2")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -93,12 +94,13 @@ def test_typical_durations_are_medians_of_sampled_requests(store: TraceStore) ->
     assert store.typical("put", "strong", by_client=False) is None
 
 
-def test_typical_falls_back_to_all_requests_if_none_is_sampled() -> None:
-    """At least five requests are needed."""
-    for count, usual in ((4, None), (5, 5)):
+def test_typical_falls_back_to_the_requests_that_were_not_traced_for_being_slow() -> None:
+    """At least five requests are needed. Slow ones would make a slow disk look usual."""
+    for reason, count, usual in (("", 4, None), ("", 5, 5), ("slow", 5, None)):
+        put = replace(slow_put(), attributes={"kvnode__sampled_by": reason})
         with TraceStore() as store:
             for number in range(count):
-                store.add(slow_put().scene(trace_id_of(number)).spans)
+                store.add(put.scene(trace_id_of(number)).spans)
             typical = store.typical("put", "strong")
             assert (typical.count if typical else None) == usual
 
