@@ -21,6 +21,7 @@ from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.pacer import Pacer
 from kvnode.runtime.space import Space
+from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import Worker
 from kvnode.runtime.write_throttle import allowed_bytes_per_s
 from kvnode.shard.replica import Replica
@@ -120,6 +121,7 @@ class Flusher(Subsystem):
         """The decaying sums of the size and the duration of the transactions that were not paced."""
         self._committing_rows = 0
         """The number of rows in the transaction that the store thread is committing, or is about to."""
+        self._tasks = BackgroundTasks(self._driver.loop, self._driver.fatal)
         self._flush_task: asyncio.Task[None] | None = None
         self._space_task: asyncio.Task[None] | None = None
 
@@ -186,7 +188,7 @@ class Flusher(Subsystem):
         self._limit_writes()
         is_idle = self._flush_task is None or self._flush_task.done()
         if is_idle and (self.due or self._driver.out_of_space):
-            self._flush_task = self._driver.loop.create_task(self._maybe_flush(), name="flush")
+            self._flush_task = self._tasks.start(self._maybe_flush(), "flush")
 
     def _limit_writes(self) -> None:
         """Throttle writes while the flushes fall behind, and pause applying if that is not enough."""
@@ -346,7 +348,7 @@ class Flusher(Subsystem):
     def on_space_wanted(self) -> None:
         """Try to make room on a full disk, unless an attempt is already running."""
         if self._space_task is None or self._space_task.done():
-            self._space_task = self._driver.loop.create_task(self._make_room(), name="make room")
+            self._space_task = self._tasks.start(self._make_room(), "make room")
 
     async def _make_room(self) -> None:
         """Release the ballast, so that a flush can finish and truncate the WAL."""

@@ -1,4 +1,4 @@
-"""Tests of the flusher on a full disk."""
+"""Tests of the flusher on a full or failed disk."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 
 from kvnode.runtime.flusher import FULL_RETRY_INTERVAL, Flusher
 from kvnode.runtime.pacer import Pacer
-from kvnode.storage.disk import OutOfSpace
+from kvnode.storage.disk import DiskFailed, OutOfSpace
 
 
 class FullStore:
@@ -32,17 +32,25 @@ class InlineWorker:
         return function(*arguments)
 
 
-def flusher_of(store: FullStore, clock: Any, node_rows: Callable[[], Any] = list) -> tuple[Flusher, Any]:
+def fail_to_truncate(*_: object) -> None:
+    raise DiskFailed("cannot sync the directory")
+
+
+def flusher_of(store: Any, clock: Any, node_rows: Callable[[], Any] = list) -> tuple[Flusher, Any]:
     """Return a flusher with one table, and its driver."""
     loop: Any = SimpleNamespace(time=lambda: clock.now, create_task=asyncio.get_running_loop().create_task)
-    driver: Any = SimpleNamespace(loop=loop, set_out_of_space=lambda full, why: None)
+    driver: Any = SimpleNamespace(loop=loop, set_out_of_space=lambda full, why: None, errors=[])
+    driver.fatal = driver.errors.append
     table: Any = SimpleNamespace(size_bytes=1, freeze=dict, thaw=lambda flushed: None)
     replica: Any = SimpleNamespace(
-        before_freeze=lambda: 1, local_rows=list, machine=SimpleNamespace(corruption=None)
+        before_freeze=lambda: 1,
+        on_flushed=lambda *_: None,
+        local_rows=list,
+        machine=SimpleNamespace(corruption=None),
     )
-    node: Any = SimpleNamespace(rows=node_rows)
+    node: Any = SimpleNamespace(rows=node_rows, on_flushed=lambda: None)
     disk: Any = SimpleNamespace(release_ballast=lambda: None, names=list)
-    log = SimpleNamespace(active_segment=1, size_bytes=0)
+    log = SimpleNamespace(active_segment=1, size_bytes=0, truncate=fail_to_truncate)
     space = SimpleNamespace()
     space.on_flush_failed = lambda: setattr(space, "has_flush_failed", True)
     worker = InlineWorker()
@@ -91,3 +99,11 @@ async def test_flush_retries_on_a_full_disk_are_rate_limited() -> None:
     assert await ask_for_space(4) == 2
     clock.now += FULL_RETRY_INTERVAL
     assert await ask_for_space(4) == 4
+
+
+async def test_disk_error_while_truncating_the_wal_stops_the_node() -> None:
+    """An idle node would otherwise keep running on a failed disk until its next write."""
+    flusher, driver = flusher_of(SimpleNamespace(commit=lambda rows: None), SimpleNamespace(now=100.0))
+    flusher.on_space_wanted()
+    await asyncio.wait([flusher._space_task])  # type: ignore[type-var]
+    assert [type(error) for error in driver.errors] == [DiskFailed]

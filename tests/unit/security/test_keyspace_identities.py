@@ -201,7 +201,7 @@ async def test_an_anonymous_call_in_flight_gets_no_response_once_the_keyspace_ha
 ) -> None:
     """A node that lags admits a read, and then receives the rules together with the read index."""
     node = node_with({}, AccessRules())
-    service: Any = SimpleNamespace(admit=lambda *_: True, serve=lambda *_: None)
+    service: Any = SimpleNamespace(admit=lambda *_: True, may_parse=lambda *_: True, serve=lambda *_: None)
     guard = KvGuard(node, MethodAuthorizer(node, KEYSPACE.path, "k"), KEYSPACE, service)
     calls = [ClientCall({}, (), REMOTE, None) for _ in range(2)]
     for call in calls:
