@@ -66,6 +66,10 @@ class Fields(dict[str, bytes]):
     def text(self, name: str) -> str:
         return self[name].decode(errors="replace").strip()
 
+    def key(self, name: str) -> bytes:
+        """Return a key or a prefix. A form sends it as hex if a text field would not preserve it."""
+        return Encoding.HEX.decode(self.text(f"{name}_hex"), f"the {name}") or self[name]
+
     def number(self, name: str) -> float | None:
         """Return a field that is a time or a duration in milliseconds, or None if it is missing."""
         if not self[name]:
@@ -225,7 +229,7 @@ class Visit:
 
     def keys(self) -> Response:
         cluster = self._sources.require_cluster()
-        prefix = self._query["prefix"]
+        prefix = self._query.key("prefix")
         start = self._query["start"]
         values: dict[str, Any] = {"prefix": prefix, "start": start or self._query["token"], "poll_s": 2}
         try:
@@ -239,7 +243,7 @@ class Visit:
 
     def key(self, status: int = 200, is_rejected: bool = False) -> Response:
         cluster = self._sources.require_cluster()
-        key = self._query["key"]
+        key = self._query.key("key")
         self._url = url("key", self._query)  # After a conflict, the request's URL is that of the change.
         with cluster.client() as client:
             item, is_stale = keys.read_best(

@@ -111,6 +111,11 @@ def plain_text(value: bytes) -> str | None:
     return text if printable(text, keep="\n\t") == text else None
 
 
+def is_shown_exactly(key: bytes) -> bool:
+    """Return True if a page shows a key without escapes, so that a form would send back the same bytes."""
+    return Encoding.TEXT.encode(key).encode() == key
+
+
 def draft_of(value: bytes) -> tuple[str, bool]:
     """Return the content of a text field that preserves a value, and whether that content is hex."""
     text = plain_text(value)

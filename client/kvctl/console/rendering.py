@@ -87,6 +87,7 @@ TEMPLATES.globals |= {
     "breadcrumbs": keys.breadcrumbs,
     "client_operations": client_operations,
     "describe_wait": describe_wait,
+    "is_shown_exactly": keys.is_shown_exactly,
     "is_unanswered": is_unanswered,
     "now": time.time,
     "on_critical_path": on_critical_path,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -12,9 +13,9 @@ from typing import Any, TypeVar
 from kvapi.v1 import access_pb2, access_pb2_grpc, cluster_pb2
 from kvclient import Client, KvError
 from kvctl.activity.leases import Leases, fetch_leases
-from kvctl.activity.locks import Locks, fetch_locks, readable_prefixes
+from kvctl.activity.locks import PREFIX, REQUESTS_MAX, Locks, fetch_locks, readable_prefixes
 from kvctl.activity.superseded import fetch_superseded
-from kvctl.activity.top import fetch_top
+from kvctl.activity.top import Top, fetch_top
 from kvctl.activity.transactions import fetch_transactions
 from kvctl.cli.errors import CliError, ExitCode, successes, usage
 from kvctl.cli.options import Context
@@ -59,7 +60,7 @@ class Cluster:
         self.traffic = self._feed(TrafficMeter().sample, INTERVAL_S)
         self.identity = self._feed(_identity, IDENTITY_INTERVAL_S)
         self.activity: dict[str, Feed[Any]] = {
-            "top": self._feed(partial(fetch_top, limit=TOP_ROWS_MAX), INTERVAL_S),
+            "top": self._feed(lambda admin: without_lock_scans(fetch_top(admin, TOP_ROWS_MAX)), INTERVAL_S),
             "locks": self._feed(self._locks, INTERVAL_S),
             "leases": self._feed(self._leases, INTERVAL_S),
             "transactions": self._feed(partial(fetch_transactions, limit=ROWS_MAX), INTERVAL_S),
@@ -124,6 +125,21 @@ class Cluster:
         }
         self._silent = {member.address for member in topology.members} - set(self._responding.values())
         return found
+
+
+def without_lock_scans(top: Top) -> Top:
+    """Leave out the reads that list the locks. A range that is busier than a console makes it stays."""
+    scans = [
+        row
+        for row in top.busiest
+        if row.is_prefix
+        and row.key.startswith(PREFIX)
+        and not row.rates.writes
+        and row.rates.reads <= REQUESTS_MAX / INTERVAL_S
+    ]
+    reads = round(top.total.reads - sum(row.rates.reads for row in scans), 6)
+    busiest = tuple(row for row in top.busiest if row not in scans)
+    return replace(top, busiest=busiest, total=replace(top.total, reads=reads))
 
 
 def _identity(admin: Admin) -> access_pb2.WhoAmIResponse:

@@ -7,22 +7,27 @@ from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
+from urllib.parse import urlencode
 
 import pytest
 
+from kvapi.v1.observability_pb2 import ActivityCounts, ActivityResponse
+from kvctl.activity.top import merge
 from kvctl.availability.intervals import Interval
 from kvctl.cli.errors import error_for_reason
 from kvctl.console import keys
 from kvctl.console.app import Visit
 from kvctl.console.feed import Reading
 from kvctl.console.latency import Traces
+from kvctl.console.rendering import url
 from kvctl.console.saved import saved_page
+from kvctl.console.sources import without_lock_scans
 from kvctl.console.timeline import timeline_of
 from kvctl.traces.latency import Snapshot
 from kvctl.traces.read import ReadStatus
 from kvctl.traces.store import TraceStore
 from tests.support.reports import AT_MS, ParsedPage, availability, report
-from tests.support.synthetic_traces import Scene, trace_id_of, usual_puts
+from tests.support.synthetic_traces import Scene, slow_put, trace_id_of, usual_puts
 
 MARKUP = "<img src=x hx-get=x>\"' hx-post=x \u202e"
 
@@ -66,6 +71,49 @@ def test_next_page_continues_behind_deleted_keys() -> None:
     first = ParsedPage(visit(Visit.keys, "", require_cluster=lambda: cluster))
     (link,) = [link.attributes["href"] or "" for link in first.all("a") if link.text == "Next page"]
     assert "Next page" not in visit(Visit.keys, link.partition("?")[2], require_cluster=lambda: cluster)
+
+
+@pytest.mark.parametrize("prefix", [b"a/", b"\\xff/", "é/".encode(), b"\xff/", b"a\n/", b"\0"])
+def test_fields_of_the_key_browser_send_back_the_bytes_of_their_prefix(prefix: bytes) -> None:
+    asked: list[bytes] = []
+
+    def range_page(*, prefix: bytes, **_: Any) -> Any:
+        asked.append(prefix)
+        return SimpleNamespace(items=[], next_page_token=b"")
+
+    client = SimpleNamespace(range_page=range_page, get=lambda key, **_: asked.append(key))
+    cluster = SimpleNamespace(client=lambda: nullcontext(client), health=SimpleNamespace(read=Reading))
+    page = ParsedPage(visit(Visit.keys, urlencode({"prefix": prefix}), require_cluster=lambda: cluster))
+    for view, field in zip((Visit.keys, Visit.key), page.all("input"), strict=True):
+        query = urlencode({field.attributes["name"] or "": field.attributes["value"]})
+        result = visit(view, query, require_cluster=lambda: cluster)
+    assert asked == [prefix] * 3
+    (editor,) = ParsedPage(result).all("form")
+    assert editor.attributes["action"] == url("key", key=prefix)
+
+
+@pytest.mark.parametrize(("reads", "writes", "is_listed"), [(5, 0, False), (5, 1, True), (500, 0, True)])
+def test_activity_leaves_out_only_the_reads_that_list_the_locks(
+    reads: int, writes: int, is_listed: bool
+) -> None:
+    counts = ActivityCounts(reads=reads, writes=writes)
+    response = ActivityResponse(window_ms=10_300, total=counts)
+    response.keys.add(key=b"lock/{", is_prefix=True, counts=counts)
+    top = without_lock_scans(merge([response], shards=2, limit=8))
+    assert (bool(top.busiest), bool(top.total.accesses)) == (is_listed, is_listed)
+
+
+@pytest.mark.parametrize("sampled", [0, 4, 5])
+def test_slow_requests_are_explained_however_few_were_sampled(sampled: int) -> None:
+    with TraceStore() as store:
+        store.add([*usual_puts(sampled), *usual_puts(6, 100, slow_put())])
+        feed = SimpleNamespace(read=lambda *_: Reading(Traces(store, ReadStatus(), Snapshot(), None)))
+        pages = [
+            visit(Visit.latency, "", traces=feed),
+            visit(Visit.trace, f"id={trace_id_of(100)}", traces=feed),
+        ]
+    for page in pages:
+        assert ("waiting for fsync on n2" in page, "(usually" in page) == (True, sampled == 5)
 
 
 @pytest.mark.parametrize(
