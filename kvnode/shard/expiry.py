@@ -154,7 +154,10 @@ class Expiry:
         """The number of keys with a TTL."""
         self.expired_total = 0
         """The number of keys ever deleted because of a TTL or a lease."""
+        self._has_row = False
+        """True if the table has `LEASE_TIME_ROW`. A flush must not read it, because it may be corrupt."""
         if row := table.get(LEASE_TIME_ROW):
+            self._has_row = True
             self.lease_time_ms, self.keys, self.expired_total = LEASE_TIME_FIELDS.unpack(row)
         self.leases = Leases([row for _, row in table.scan(LEASES, b"r")])
         self.names = LeaseNames(table, self.leases)
@@ -164,7 +167,8 @@ class Expiry:
 
     def before_freeze(self) -> None:
         """Write the in-memory state to the table. A shard that has never used expiry writes nothing."""
-        if self.lease_time_ms or self.keys or self.expired_total or self._table.get(LEASE_TIME_ROW):
+        if self.lease_time_ms or self.keys or self.expired_total or self._has_row:
+            self._has_row = True
             self._table.put(
                 LEASE_TIME_ROW, LEASE_TIME_FIELDS.pack(self.lease_time_ms, self.keys, self.expired_total)
             )

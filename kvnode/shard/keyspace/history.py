@@ -140,6 +140,8 @@ class Keyspace:
         self._meter = meter
         self._space = space
         self.info = info
+        self.stored_row = b""
+        """The last form of `info` in the table. A flush must not read it there, where it may be corrupt."""
         self.prefix = prefix_of(info.name)
         self.end = self.prefix[:-1] + b"~"
         """The first native key after the keyspace."""
@@ -460,6 +462,7 @@ class Keyspaces:
         self._by_prefix: dict[bytes, Keyspace] = {}
         for _, row in table.scan(KEYSPACE, bytes([KEYSPACE[0] + 1])):
             keyspace = self._register(KeyspaceInfo.decode(row))
+            keyspace.stored_row = row
             deletion = table.get(DELETION + keyspace.info.name.encode())
             if deletion is not None:
                 keyspace.deletion = KeyspaceDeletion.decode(deletion)
@@ -484,7 +487,8 @@ class Keyspaces:
         """Write the in-memory state to the table, where it has changed."""
         for name, keyspace in self.by_name.items():
             row = keyspace.info.encode()
-            if self._table.get(KEYSPACE + name.encode()) != row:
+            if row != keyspace.stored_row:
+                keyspace.stored_row = row
                 self._table.put(KEYSPACE + name.encode(), row)
             if keyspace.deletion is not None:
                 self._table.put(DELETION + name.encode(), keyspace.deletion.encode())

@@ -42,8 +42,8 @@ MUTANTS = (
         "keyspace-counter-not-flushed",
         "A keyspace's row is written only once, so a restart or a snapshot takes its revision back.",
         HISTORY,
-        "if self._table.get(KEYSPACE + name.encode()) != row:",
-        "if self._table.get(KEYSPACE + name.encode()) is None:",
+        "if row != keyspace.stored_row:",
+        "if not keyspace.stored_row:",
     ),
     _mutant(
         "compaction-deletes-its-revision",

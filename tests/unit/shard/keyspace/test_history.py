@@ -289,6 +289,22 @@ def test_compaction_at_the_same_revision_is_refused() -> None:
         m.change(compact={"revision": 2})
 
 
+def test_flush_reads_no_stored_row(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A corrupt row would otherwise fail the flush of every shard, and stop the node."""
+
+    def corrupt(shard: int, key: bytes) -> None:
+        raise CorruptRow(f"row {key!r} of shard {shard} is corrupt")
+
+    m = KeyspaceMachine()
+    m.restart()
+    m.set(b"a")
+    with monkeypatch.context() as patch:
+        patch.setattr(m.store, "get", corrupt)
+        m.core.before_freeze()
+    m.restart()
+    assert m.revision == 2
+
+
 def test_size_limit_spares_the_current_revision() -> None:
     m = KeyspaceMachine(retention={"size_bytes_max": 1})
     m.set(b"a")
