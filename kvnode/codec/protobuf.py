@@ -406,7 +406,7 @@ class Reader:
             self.at += 1
             if shift < 42:
                 value |= (byte & 127) << shift
-            elif byte & 127:
+            elif byte & (127 if shift < 63 else 1):  # protobuf 6.33 ignores the bits above the 64th.
                 value |= 1 << 42
             if byte < 128:
                 return value
