@@ -71,14 +71,24 @@ class Guide:
         return [pods.get(number) for number in range(count)]
 
     def members(self) -> list[str]:
-        """Return the names of the members without their common prefix, once no shard is moving."""
+        """Return the members' names without their common prefix, once all have joined and no shard moves.
+
+        The list also has nodes that ask to join, such as a removed pod that restarts before it is deleted.
+        Only those have both a uid and a reason to wait.
+        """
 
         def settled() -> list[str]:
             listed = json.loads(self.workstation.run(f"{KVCTL} node list -o json"))
-            names = [node["member"]["name"].removeprefix("orders-kvnode-") for node in listed["nodes"]]
-            return [] if listed.get("moving") else sorted(names)
+            members = [
+                node["member"]
+                for node in listed["nodes"]
+                if not (node["member"]["uid"] and node["waits_for"])
+            ]
+            if listed["moving"] or not all(member["uid"] for member in members):
+                return []
+            return sorted(member["name"].removeprefix("orders-kvnode-") for member in members)
 
-        return until(settled, "the end of all moves")
+        return until(settled, "the end of all joins and moves")
 
     def call_etcd(self, method: str, body: Object) -> Object:
         """Call the keyspace `shop` through the service, as the declared user with its password."""
