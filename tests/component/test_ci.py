@@ -85,6 +85,13 @@ def test_optional_group_runs_completely_after_a_change_or_in_its_turn(
     assert "".join(group.name for group in chosen if group.command == "complete") == complete
 
 
+def test_broad_change_runs_only_the_next_few_optional_groups_completely() -> None:
+    groups = [Group(name, "lane", "complete", smoke="smoke", own_files=["*"]) for name in "abcdef"]
+    chosen = for_commit(groups, ["pins"], 4)
+    assert "".join(group.name for group in chosen if group.command == "complete") == "abef"
+    assert chosen[2].scope == "smoke test, although pins has changed"
+
+
 def test_summary_names_the_groups_that_ran_only_their_smoke_tests() -> None:
     first, *others = [group.name for group in GROUPS if group.smoke]
     note = omissions(for_commit(GROUPS, [], 0))[0]

@@ -13,6 +13,8 @@ RECENT_S = 4 * 3600
 """Without a base commit, the commits this long before the last one count as changes too, because a push may
 hold several.
 """
+COMPLETE_MAX = 4
+"""The optional groups that one commit runs completely. All ten would approach the CI's limit of 90 minutes."""
 
 
 @dataclass(frozen=True)
@@ -42,21 +44,26 @@ class Group:
 def for_commit(groups: Sequence[Group], changed: Sequence[str] | None, turn: int) -> list[Group]:
     """Reduce each optional group to its smoke test, unless its own files have changed or it has its turn.
 
-    If `changed` is None, the changes are unknown and all groups run completely.
+    If more than `COMPLETE_MAX` groups qualify, those whose turn comes next run completely. If `changed` is
+    None, the changes are unknown and all groups run completely.
     """
+    if changed is None:
+        scope = "complete, because git cannot list the changes"
+        return [replace(group, scope=scope) if group.smoke else group for group in groups]
     optional = [group for group in groups if group.smoke]
-
-    def choose(group: Group) -> Group:
-        if changed is None:
-            return replace(group, scope="complete, because git cannot list the changes")
-        for path in changed:
-            if any(fnmatch(path, pattern) for pattern in group.own_files):
-                return replace(group, scope=f"complete, because {path} has changed")
-        if group is optional[turn % len(optional)]:
-            return replace(group, scope="complete, because it has its turn")
-        return replace(group, command=group.smoke, scope="smoke test")
-
-    return [choose(group) if group.smoke else group for group in groups]
+    first = turn % len(optional)
+    chosen = {}
+    complete = 0
+    for group in optional[first:] + optional[:first]:
+        own = [path for path in changed if any(fnmatch(path, pattern) for pattern in group.own_files)]
+        reason = f"{own[0]} has changed" if own else "it has its turn" if group is optional[first] else ""
+        if reason and complete < COMPLETE_MAX:
+            complete += 1
+            chosen[group.name] = replace(group, scope=f"complete, because {reason}")
+        else:
+            scope = f"smoke test, although {reason}" if reason else "smoke test"
+            chosen[group.name] = replace(group, command=group.smoke, scope=scope)
+    return [chosen.get(group.name, group) for group in groups]
 
 
 def with_needs(groups: Sequence[Group], names: Sequence[str]) -> list[Group]:
