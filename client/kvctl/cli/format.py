@@ -23,7 +23,11 @@ def message_json(message: Any, *, wire_names: bool = False) -> dict[str, Any]:
     for field in message.DESCRIPTOR.fields:
         value = getattr(message, field.name)
         if field.message_type is not None and field.message_type.GetOptions().map_entry:
-            fields[field.name] = dict(value)
+            has_messages = field.message_type.fields_by_name["value"].message_type is not None
+            fields[field.name] = {
+                key: message_json(item, wire_names=wire_names) if has_messages else item
+                for key, item in value.items()
+            }
         elif field.is_repeated:
             fields[field.name] = [
                 message_json(item, wire_names=wire_names) if field.message_type else item for item in value
