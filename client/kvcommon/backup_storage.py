@@ -83,7 +83,7 @@ def require(package: str, purpose: str) -> None:
         raise StorageError(
             "USAGE",
             f"{purpose} needs the package {package}, which is not installed",
-            f"install kvnode or its client with the extra [backup], or run: pip install {package}",
+            "install kvnode or its client with the extra [backup], or run: pip install obstore pyrage",
         ) from None
 
 

@@ -24,6 +24,8 @@ COMMANDS = {
     "pip install dist/kvnode_client-*-py3-none-any.whl",
 }
 """The install commands that this module and test_dist.py run."""
+FROM_PYPI = ("pip install uvloop", "pip install hdrhistogram", "pip install obstore pyrage")
+"""The commands that install optional packages of other projects."""
 NO_COMPILER = "export CC=/bin/false"
 WHERE_IS_KVWIRE = "python -I -c 'import kvwire.core.frames as module; print(module.__file__)'"
 
@@ -43,7 +45,7 @@ def test_documents_and_messages_name_only_tested_install_commands() -> None:
         command.strip().replace('install ."', "install .").rstrip(",")
         for file in (*pages, *python_files("client", "kvnode"))
         for command in re.findall(r"(?:pip3?|uv tool) install [^#`'\n]*", file.read_text())
-        if not command.startswith(("pip install uvloop", "pip install hdrhistogram"))  # These are on PyPI.
+        if not command.startswith(FROM_PYPI)
     }
     assert found == COMMANDS
 
