@@ -14,7 +14,7 @@ RECENT_S = 4 * 3600
 hold several.
 """
 COMPLETE_MAX = 4
-"""The optional groups that one commit runs completely. All ten can exceed the 90 minutes of CI."""
+"""The optional groups that one commit runs completely. All ten take over 70 of the 90 minutes of CI."""
 
 
 @dataclass(frozen=True)
