@@ -51,7 +51,7 @@ class Health(NamedTuple):
 
     @property
     def verdict(self) -> str:
-        """What a cluster without problems can tolerate, as a phrase that starts with "healthy"."""
+        """A phrase that starts with "healthy" and says which failures the cluster can tolerate."""
         if not self.is_confirmed:
             return "healthy, as far as can be checked from here"
         if self.can_spare_a_node:
