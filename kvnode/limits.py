@@ -1,7 +1,7 @@
 """The server's fixed limits on request sizes, queue lengths and retained state.
 
 Limits are part of the API. A request that exceeds one is rejected before anything is stored, with an error
-that names the limit and its value.
+that names the limit and its value. The limits on which all replicas must agree are in `kvnode.rules`.
 """
 
 from typing import Final
@@ -20,14 +20,6 @@ def admit(count: int, limit: int, what: str, *, shard: int | None = None, node: 
 def forwarded_response_size_bytes_max() -> int:
     """Return the size of the largest response that fits into a message to a peer."""
     return PEER_MESSAGE_SIZE_BYTES_MAX - 2 * RELAY_MESSAGE_SIZE_BYTES
-
-
-def scan_cost(key: bytes) -> int:
-    """Return the number of rows that a key counts as in the limits on the work of a scan.
-
-    The store follows a link for about every 512 bytes of a key, which takes as long as reading several rows.
-    """
-    return 1 + 4 * (len(key) >> 9)
 
 
 class SharedLimit:
@@ -65,7 +57,6 @@ class SharedLimit:
             del self._by_user[user]
 
 
-KEY_SIZE_BYTES_MAX: Final = 4 * 1024
 VALUE_SIZE_BYTES_MAX: Final = 1536 * 1024
 REQUEST_SIZE_BYTES_MAX: Final = 4 * 1024 * 1024
 """The size of a whole request or batch. It bounds how much a client can make the server buffer."""
@@ -75,28 +66,10 @@ REQUEST_PARTS_MAX: Final = 20_000
 
 BATCH_OPERATIONS_MAX: Final = 1_024
 TRANSACTION_OPERATIONS_MAX: Final = 128
-TRANSACTION_RESULTS_SIZE_BYTES_MAX = 2 * 1024 * 1024
-"""The read results of one branch from one shard. The results of both branches must fit in a peer message."""
 TRANSACTION_RESPONSE_SIZE_BYTES_MAX = 3584 * 1024
 """The size of a transaction's response, which is stored in one log entry.
 
 It fits two of the largest values, and is below the 4 MiB that gRPC clients accept by default.
-"""
-TRANSACTIONS_PREPARED_PER_SHARD_MAX = 1_024
-TRANSACTIONS_PREPARED_SIZE_BYTES_MAX = 16 * 1024 * 1024
-"""The staged writes of all prepared transactions of a shard.
-
-Exceeding this size or the count above gives OVERLOADED.
-"""
-TRANSACTION_RANGES_PER_SHARD_MAX = 256
-"""The prefixes locked by all prepared transactions of a shard.
-
-A delete of a range in a keyspace checks all of them. Exceeding this gives OVERLOADED.
-"""
-TRANSACTION_OUTCOMES_PER_SHARD_MAX = 16_384
-"""The transaction outcomes that a shard remembers in order to handle late messages.
-
-Dropping an older one advances the shard's GC threshold for transactions.
 """
 EARLY_COMMITS_PER_SHARD_MAX = 2_048
 """The early commits that a shard keeps, approximately. Each anchor has an equal share.
@@ -120,21 +93,7 @@ TRANSACTIONS_COORDINATED_MAX = 8_192
 them.
 """
 
-CLIENT_SESSIONS_PER_SHARD_MAX = 10_000
-CLIENT_SESSION_IDLE_MS_MAX: Final = 30 * 60 * 1000
-"""The idle time after which a client session expires, measured by the timestamps of the shard's log entries.
-"""
-CLIENT_RESULTS_PER_SESSION_MAX = 4_096
-"""The unacknowledged write results kept per client and shard. It exceeds what a client has in flight."""
-CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX = 4 * 1024 * 1024
-"""The total size of the results kept per client and shard. The largest transaction response fits in it."""
-CLIENT_RESULTS_SIZE_BYTES_MAX = 32 * 1024 * 1024
-"""The total size of all clients' results in one shard.
 
-The results of the longest idle client are evicted first.
-"""
-
-RANGE_LIMIT_DEFAULT: Final = 100
 RANGE_LIMIT_MAX: Final = 1_000
 RANGE_RESPONSE_SIZE_BYTES_MAX: Final = 3840 * 1024
 """The size of a page's items. The whole response stays below the 4 MiB that gRPC clients accept by default.
@@ -245,8 +204,6 @@ LOG_TAIL_SIZE_BYTES_MAX_FOR_SNAPSHOT: Final = 64 * 1024 * 1024
 snapshot right afterwards.
 """
 EVENTUAL_BATCH_SIZE_BYTES_MAX: Final = 1024 * 1024
-SUPERSEDED_WRITES_PER_SHARD_MAX = 1_024
-"""The number of recent superseded eventual writes for which clients can still query the reason."""
 SEQUENCED_WRITES_PER_SHARD_MAX = 8_192
 """The number of recent eventual writes whose log index can still be queried.
 
@@ -265,11 +222,6 @@ NODE_NAME: Final = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}"
 """The pattern of configured node names. A member name may add the number of its data directory, as in "n3~2".
 """
 
-CLOCK_SKEW_MS_MAX: Final = 500
-"""A timestamp that is further ahead of the leader's clock is clamped to the leader's time plus this.
-
-It is not a setting, because all replicas must use the same value.
-"""
 SEQUENCE_ENTRY_WRITES_MAX: Final = 256
 SEQUENCE_ENTRY_SIZE_BYTES_MAX: Final = 256 * 1024
 SEQUENCE_ENTRIES_IN_FLIGHT_MAX: Final = 4
@@ -281,16 +233,6 @@ GC_TOMBSTONES_MAX = 1_000
 DELETE_PREFIX_KEYS_MAX = 1_000
 """The keys that one log entry deletes from a prefix."""
 
-ENTRY_WORK_MAX = 120_000
-"""The work of one transaction or write in one shard, in the units of `shard.budget`.
-
-It suffices to delete about 24,000 small keys or 23 MiB. A keyspace's lease that has more continues in another
-revision.
-"""
-STEP_WORK_MAX = 20_000
-"""The work of a job that a later entry or page continues, such as expiry or garbage collection."""
-APPLY_WORK_MAX = 5_000
-"""The work of applying entries after which a node returns to its event loop. The last entry may exceed it."""
 REQUESTS_WORK_MAX = 10_000
 """The work of serving requests after which further ones wait for the next iteration of the event loop."""
 
@@ -331,8 +273,6 @@ LEASE_TTL_MS_MIN = 5_000
 """The shortest lease TTL. An election must fit between two renewals."""
 LEASE_TTL_MS_MAX = 86_400_000
 LEASE_TTL_MS_DEFAULT: Final = 15_000
-LEASES_PER_SHARD_MAX: Final = 200_000
-"""The leases of one shard, which are all kept in memory. Exceeding this gives OVERLOADED."""
 RENEW_LEASES_MAX: Final = 10_000
 RENEW_KEYS_MAX = 500
 """The keys that one renewal checks. This many of the longest keys fit into a request."""
@@ -346,8 +286,6 @@ RENEW_CALL_WEIGHT: Final = 100
 RENEW_KEY_WEIGHT: Final = 2
 """A key that a renewal checks counts as this many lease ids, and as one more for each 64 bytes."""
 LEASES_PAGE_MAX = 256
-EXPIRE_MAX = 256
-"""The leases and keys that one log entry expires. This bounds the time to apply the entry."""
 
 ACTIVITY_EVENTS_PER_SECOND_MAX = 128
 """The events that each of the two samples of `Cluster.Activity` keeps for each of at most 11 seconds.
@@ -358,21 +296,11 @@ ACTIVITY_ROWS_MAX = 100
 ACTIVITY_KEYS_SIZE_BYTES_MAX = 16 * 1024
 """The keys or users that a response lists from each sample, and the size of these keys."""
 
-KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX = 3 * 1024 * 1024
-"""The keys and values in the response to a write in a keyspace, which is stored for retries.
-
-A keyspace that raises its limit on the size of requests raises this one by as much.
-"""
-KEYSPACE_DELETE_WORK_MAX = 20_000
-"""The work of deleting a keyspace's ranges, or the keys of its lease, in one entry. More is done in steps."""
 KEYSPACE_LEASE_KEYS_LISTED_MAX = 100_000
 KEYSPACE_RESPONSES_SIZE_BYTES_MAX = 512 * 1024 * 1024
 """The size of a response to a read of a keyspace. Reads wait while unfinished ones exceed it together."""
-KEYSPACE_FURTHER_RANGES_SIZE_BYTES_MAX = 8 * 1024 * 1024
-"""The results of an etcd transaction without its largest one. It may read the same keys many times."""
 KEYSPACE_REQUEST_SIZE_BYTES_MAX: Final = 11 * 1024 * 1024
 KEYSPACE_REQUEST_PARTS_MAX: Final = 51_000
 """These replace the limits of native requests. They fit the ceilings of `kvcommon.keyspaces`."""
 KEYSPACE_INDEXES_SIZE_BYTES_MAX = 64 * 1024 * 1024
 """The indexes of the histories of all keyspaces on one node. Reads scan the changes that do not fit."""
-KEYSPACE_LEASE_TTL_S_MAX: Final = 9_000_000_000

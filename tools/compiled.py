@@ -92,6 +92,7 @@ SERVER = (
     "kvnode/etcd/watcher.py",
     "kvnode/invariant.py",
     "kvnode/limits.py",
+    "kvnode/rules.py",
     "kvnode/observability/activity.py",
     "kvnode/observability/key_sample.py",
     "kvnode/observability/outcomes.py",

@@ -10,7 +10,7 @@ from typing import Any
 from kvapi.v1 import cluster_pb2
 from kvapi.v1.message_pb2 import NODE_STATE_FAILED, NODE_STATE_INACTIVE
 from kvcommon.hashing import KEY_HASH
-from kvnode import limits
+from kvnode import rules
 from kvnode.errors import InvalidRequest
 from kvnode.peer.header import PeerHeaders
 from kvnode.protocol.failure_detection import FailureDetector
@@ -46,9 +46,7 @@ class TopologyHandlers:
         """
         key = request.key or request.key_text.encode()
         if not key:
-            raise InvalidRequest(
-                "key", f"must not be empty; a key has 1 to {limits.KEY_SIZE_BYTES_MAX} bytes"
-            )
+            raise InvalidRequest("key", f"must not be empty; a key has 1 to {rules.KEY_SIZE_BYTES_MAX} bytes")
         shard_map = self.shard_map
         shard = shard_map.shard_of(key)
         return cluster_pb2.LocateResponse(

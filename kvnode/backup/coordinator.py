@@ -21,7 +21,7 @@ from typing import Any
 from kvapi.v1 import backup_pb2, backup_peer_pb2
 from kvapi.v1.two_phase_commit_pb2 import TransactionId
 from kvcommon.member_names import node_of
-from kvnode import __version__, limits
+from kvnode import __version__, rules
 from kvnode.backup.participant import (
     CONFIRM_TIMEOUT,
     HOLD_MS_DEFAULT,
@@ -119,9 +119,9 @@ class BackupCoordinator(Subsystem):
         self.proposer.check_no_split_restore()
         if request.hold_ms > HOLD_MS_MAX:
             raise InvalidRequest("hold_ms", f"is {request.hold_ms}, must be at most {HOLD_MS_MAX}")
-        if len(request.prefix) > limits.KEY_SIZE_BYTES_MAX:
+        if len(request.prefix) > rules.KEY_SIZE_BYTES_MAX:
             raise InvalidRequest(
-                "prefix", f"is longer than the maximum key size of {limits.KEY_SIZE_BYTES_MAX} bytes"
+                "prefix", f"is longer than the maximum key size of {rules.KEY_SIZE_BYTES_MAX} bytes"
             )
         backup_id = self.secrets.getrandbits(64)
         me = self.me

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from kvapi.v1 import backup_pb2, backup_peer_pb2
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.backup.shard_snapshot import ShardSnapshot, append_slice, commits_of, name_of, votes_of
 from kvnode.errors import Corrupt, InvalidRequest, NoLeader, Unavailable
 from kvnode.protocol.raft import leader
@@ -173,7 +173,7 @@ class BackupParticipant:
         readers = {}
         unresolved = {Txn(name.start, name.id) for name in request.unresolved}
         for replica in pause.terms:
-            prefix = request.prefix[: limits.KEY_SIZE_BYTES_MAX + 1]
+            prefix = request.prefix[: rules.KEY_SIZE_BYTES_MAX + 1]
             readers[replica.shard] = _ShardReader(
                 ShardSnapshot(replica.machine, self.tables[replica.shard], prefix)
             )

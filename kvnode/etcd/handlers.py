@@ -10,7 +10,7 @@ from typing import Final
 
 from kvapi.v1 import kv_pb2
 from kvcommon.keyspaces import prefix_of
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.api.lease_handlers import LeaseHandlers
 from kvnode.codec.messages import (
     EtcdLeaseLeasesResponse,
@@ -318,6 +318,6 @@ def _add_keys(keys: list[bytes], attached: Iterator[bytes], keyspace: Keyspace) 
             break
         if work >= LISTED_PER_TURN:
             return key
-        work += limits.scan_cost(key)
+        work += rules.scan_cost(key)
         keys.append(key[len(keyspace.prefix) :])
     return None

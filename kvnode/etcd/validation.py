@@ -7,7 +7,7 @@ from typing import Final
 
 from kvcommon.key_text import quote_key
 from kvcommon.keyspaces import NAME_PATTERN, NAME_RULE, prefix_of
-from kvnode import limits
+from kvnode import rules
 from kvnode.codec.messages import (
     EtcdDeleteRangeRequest,
     EtcdPutRequest,
@@ -60,9 +60,9 @@ def check_request(request: KeyspaceRequest, shards: int) -> None:
 
 def _check_settings(request: KeyspaceRequest) -> None:
     grant = request.lease_grant
-    if grant is not None and grant.TTL > limits.KEYSPACE_LEASE_TTL_S_MAX:
+    if grant is not None and grant.TTL > rules.KEYSPACE_LEASE_TTL_S_MAX:
         raise KeyspaceError(
-            f"the TTL is {grant.TTL} s, but the limit is {limits.KEYSPACE_LEASE_TTL_S_MAX}",
+            f"the TTL is {grant.TTL} s, but the limit is {rules.KEYSPACE_LEASE_TTL_S_MAX}",
             kind="ttl_too_large",
         )
     retention = request.retain if request.create is None else request.create.retention
@@ -90,7 +90,7 @@ class _Checker:
     """Checks the operations of one request."""
 
     def __init__(self, keyspace: str) -> None:
-        self._key_size_bytes_max = limits.KEY_SIZE_BYTES_MAX - len(prefix_of(keyspace))
+        self._key_size_bytes_max = rules.KEY_SIZE_BYTES_MAX - len(prefix_of(keyspace))
 
     def check_bounds(self, key: bytes, range_end: bytes) -> None:
         """Check a range. Its bounds may be one byte longer than a key, to start or end right after one."""

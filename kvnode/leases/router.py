@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from kvapi.v1 import kv_pb2
 from kvcommon.lease_ids import shard_of_lease
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.codec.messages import Command, GrantCommand, RevokeCommand
 from kvnode.errors import CorruptRow, KvnodeError, OutcomeUnknown, Overloaded
 from kvnode.leases.lessor import Lessor
@@ -154,7 +154,7 @@ class LeaseRouter:
         changed = []
         work = 0
         for expected in keys:
-            if work >= limits.APPLY_WORK_MAX:
+            if work >= rules.APPLY_WORK_MAX:
                 work = 0
                 await asyncio.sleep(0)
             self.local.check_hosted(replica)

@@ -15,7 +15,7 @@ import random
 from typing import Any, Final
 
 from kvcommon.keyspaces import prefix_of
-from kvnode import limits
+from kvnode import rules
 from kvnode.codec.messages import (
     BatchOperation,
     BatchRequest,
@@ -213,7 +213,7 @@ def _target_of(request: Any, keyspace: str) -> Target | None:
         prefix = request.prefix or request.prefix_text.encode()
         start = request.start or request.start_text.encode()
         return prefix or covering_prefix(start, request.end or request.end_text.encode()), True
-    if len(keyspace) > limits.KEY_SIZE_BYTES_MAX:  # Do not copy an invalid name for every operation.
+    if len(keyspace) > rules.KEY_SIZE_BYTES_MAX:  # Do not copy an invalid name for every operation.
         return None
     if isinstance(request, EtcdPutRequest):
         return prefix_of(keyspace) + request.key, False

@@ -15,7 +15,7 @@ import random
 from collections import deque
 from typing import Final
 
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.types import Seconds
 
 WINDOW_S: Final = 10
@@ -74,7 +74,7 @@ class KeySample:
 
     def add(self, event: Event) -> None:
         """Keep an event. The key of a request that is not validated yet may be too long, and is skipped."""
-        if len(event.key) > limits.KEY_SIZE_BYTES_MAX:
+        if len(event.key) > rules.KEY_SIZE_BYTES_MAX:
             return
         second = self._current
         second.events.append(event)

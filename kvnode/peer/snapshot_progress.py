@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from kvapi.v1 import cluster_pb2
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.codec.messages import KeyspaceInfo
 from kvnode.shard.replica import Replica
 from kvnode.storage.store import Row
@@ -104,7 +104,7 @@ def _estimate_rows(replica: Replica) -> int:
     """Estimate the number of a shard's rows. `shard.row_layout` lists their kinds."""
     machine = replica.machine
     changes = sum(_estimate_changes(keyspace.info) for keyspace in machine.keyspaces.by_name.values())
-    superseded = min(machine.superseded_total, limits.SUPERSEDED_WRITES_PER_SHARD_MAX)
+    superseded = min(machine.superseded_total, rules.SUPERSEDED_WRITES_PER_SHARD_MAX)
     return machine.keys + 2 * machine.tombstones + machine.expiry.keys + superseded + changes
 
 

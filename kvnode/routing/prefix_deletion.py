@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvcommon.hashing import shards_of_prefix
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.codec.messages import Command, DeletePrefixCommand, DeletePrefixRequest, DeletePrefixResponse
 from kvnode.codec.protobuf import Message
 from kvnode.errors import InvalidRequest, KvnodeError, OutcomeUnknown
@@ -29,7 +29,7 @@ class DeletePrefixPage(StrongWrite):
         shards = shards_of_prefix(request.prefix, services.shard_map.shards)
         token = request.page_token
         shard = int.from_bytes(token[:2], "big") if token else shards[0]
-        if shard not in shards or len(token) == 1 or len(token) > 2 + limits.KEY_SIZE_BYTES_MAX:
+        if shard not in shards or len(token) == 1 or len(token) > 2 + rules.KEY_SIZE_BYTES_MAX:
             raise InvalidRequest(
                 "page_token", "not a valid page token; pass the next_page_token of the previous page"
             )

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvcommon.keyspaces import prefix_of
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.codec.messages import Command, KeyspaceRequest
 from kvnode.errors import InvalidRequest, NoSpace, Overloaded, Unavailable
 from kvnode.observability.stages import WAL_QUEUE, Timeline
@@ -242,7 +242,7 @@ class Proposer:
             self._check_space(replica, Growth.FREES if is_first else Growth.RESIDUE, len(key))
         seen = session.parsed(session_token).positions.get(replica.shard) if session_token else None
         # The session token is untrusted input, so clamp its timestamp to now + the maximum clock skew.
-        above = min(seen.hlc, self._clock() + (limits.CLOCK_SKEW_MS_MAX << 16)) if seen else 0
+        above = min(seen.hlc, self._clock() + (rules.CLOCK_SKEW_MS_MAX << 16)) if seen else 0
         timeline.enter(WAL_QUEUE)
         replica.accept(key, change, above, waiter, self.driver.time(), timeline.traceparent, ttl)
         self.driver.wake(replica.shard)
@@ -257,7 +257,7 @@ def _admit_lease(replica: Replica, command: Command) -> None:
         transact.shard = replica.shard
         transact.clock_drift_ppm_max = math.ceil(replica.raft.settings.clock_drift_max * 1e6)
     count = len(replica.machine.expiry.leases.active) + 1
-    limits.admit(count, limits.LEASES_PER_SHARD_MAX, "leases are active", shard=replica.shard)
+    limits.admit(count, rules.LEASES_PER_SHARD_MAX, "leases are active", shard=replica.shard)
 
 
 def _native_writes(command: Command) -> list[bytes]:
@@ -323,7 +323,7 @@ def _check_unnamed_deletes(replica: Replica, command: Command) -> None:
 def _history_bytes(replica: Replica, request: KeyspaceRequest) -> int:
     """Return the size that a keyspace's puts add beyond their request, mostly to the history."""
     size_bytes = 0
-    budget = Budget(replica.machine.meter, limits.ENTRY_WORK_MAX)
+    budget = Budget(replica.machine.meter, rules.ENTRY_WORK_MAX)
     for operation in operations_of(request):
         if (put := operation.request_put) is not None:
             size_bytes += len(put.key) + len(put.value) + 3 * ROW_SIZE_BYTES
@@ -352,7 +352,7 @@ def _replaced_bytes(replica: Replica, request: KeyspaceRequest, entry_size_bytes
         for operation in operations_of(request):
             if (put := operation.request_put) is not None:
                 written.append((put.key, len(put.value)))
-    budget = Budget(replica.machine.meter, limits.ENTRY_WORK_MAX)
+    budget = Budget(replica.machine.meter, rules.ENTRY_WORK_MAX)
     for key, new_bytes in written:
         if budget.left < 0:  # Applying the entry will refuse it.
             break
@@ -373,7 +373,7 @@ def _kept_bytes(replica: Replica, command: Command) -> int:
     size_bytes = 0
     for operation in part.then + part.otherwise:
         put = operation.put
-        if put is not None and put.keep_value and size_bytes <= limits.TRANSACTION_RESULTS_SIZE_BYTES_MAX:
+        if put is not None and put.keep_value and size_bytes <= rules.TRANSACTION_RESULTS_SIZE_BYTES_MAX:
             version = replica.machine.version(put.key)
             size_bytes += 0 if version is None else len(version.value or b"")
     return size_bytes
@@ -406,7 +406,7 @@ def _verify_rows(replica: Replica, command: Command) -> None:
         puts = [operation.put for operation in part.then + part.otherwise]
         _verify_sequences(replica, [put.key for put in puts if put is not None and put.sequential])
         locks = locks_of(part)
-        budget = Budget(machine.meter, limits.ENTRY_WORK_MAX)
+        budget = Budget(machine.meter, rules.ENTRY_WORK_MAX)
         for key in locks.writes + locks.reads:
             if budget.left >= 0:
                 machine.version(key)

@@ -12,7 +12,7 @@ from typing import Final
 from librt.strings import BytesWriter
 
 from kvapi.v1 import kv_pb2
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.codec.messages import KeyValue, RangeRequest, RangeResponse, encode_key_value
 from kvnode.codec.protobuf import write_blob
 from kvnode.routing.responses import text_of
@@ -66,11 +66,11 @@ def read_page(
         if token and (not known_to or _is_before(token, known_to, reverse)):
             known_to = token
     items = _Items(request)
-    limit = request.limit or limits.RANGE_LIMIT_DEFAULT
+    limit = request.limit or rules.RANGE_LIMIT_DEFAULT
     # The page ends when the largest item would not fit any more. With text, an item is twice as large.
-    item_bytes_max = (limits.KEY_SIZE_BYTES_MAX + limits.VALUE_SIZE_BYTES_MAX) * (2 if request.text else 1)
+    item_bytes_max = (rules.KEY_SIZE_BYTES_MAX + limits.VALUE_SIZE_BYTES_MAX) * (2 if request.text else 1)
     size_bytes_max = limits.RANGE_RESPONSE_SIZE_BYTES_MAX - item_bytes_max
-    work_left = limits.STEP_WORK_MAX
+    work_left = rules.STEP_WORK_MAX
     last = b""
     while queue:
         part = queue.pop()
@@ -90,11 +90,11 @@ def rows_of_page(
 ) -> dict[Shard, RowSet]:
     """Return the rows that `read_page` will probably read, assuming that keys are spread evenly."""
     shards = max(len(local), 1)
-    share = ((request.limit or limits.RANGE_LIMIT_DEFAULT) + shards - 1) // shards
+    share = ((request.limit or rules.RANGE_LIMIT_DEFAULT) + shards - 1) // shards
     # A shard's share rarely exceeds its mean by three standard deviations.
     rows_max = share + (0 if shards == 1 else 3 * math.isqrt(share) + 1)
     # A page without values still reads them, to verify the rows.
-    page_work = limits.STEP_WORK_MAX if request.keys_only else limits.RANGE_RESPONSE_SIZE_BYTES_MAX >> 10
+    page_work = rules.STEP_WORK_MAX if request.keys_only else limits.RANGE_RESPONSE_SIZE_BYTES_MAX >> 10
     work_max = 2 * (page_work // shards + rows_max)
     return {replica.shard: [data_span(start, end, rows_max, work_max, request.reverse)] for replica in local}
 

@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol
 
 import structlog
 
-from kvnode import limits
+from kvnode import rules
 from kvnode.invariant import InvariantViolated
 from kvnode.observability.wal_timings import WalTimings, WalWrite
 from kvnode.protocol.raft.role import Role
@@ -279,7 +279,7 @@ class Driver:
             events.now = self.times.clock()
             meter = replica.machine.meter
             work_before = meter.total
-            replica.may_apply = work < limits.APPLY_WORK_MAX and not self._is_apply_paused
+            replica.may_apply = work < rules.APPLY_WORK_MAX and not self._is_apply_paused
             ready = replica.ready(now)
             work += meter.total - work_before
             if events.is_watched:

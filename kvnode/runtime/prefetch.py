@@ -18,7 +18,7 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from kvnode import limits
+from kvnode import rules
 from kvnode.codec.messages import Command
 from kvnode.errors import KvnodeError
 from kvnode.runtime.driver import Driver
@@ -120,7 +120,7 @@ class Prefetcher:
         """Return the missing pages of the rows, and the rows to probe again when those pages are loaded."""
         pages: list[Extent] = []
         remaining: dict[Shard, RowSet] = {}
-        work_left = limits.ENTRY_WORK_MAX
+        work_left = rules.ENTRY_WORK_MAX
         for shard, rows in wanted.items():
             todo = list(rows)
             referred_max = 0
@@ -140,7 +140,7 @@ class Prefetcher:
             self._meter.total += PROBE_COST * at
             if pages and at < len(todo):
                 remaining.setdefault(shard, []).extend(todo[at:])
-        self._meter.total += limits.ENTRY_WORK_MAX - work_left
+        self._meter.total += rules.ENTRY_WORK_MAX - work_left
         return sorted(dict.fromkeys(pages)), remaining
 
     def _referred(self, shard: Shard, index: Span, count_max: int) -> list[bytes]:

@@ -21,8 +21,8 @@ from kvapi.v1.access_pb2 import (
 )
 from kvcommon.keyspaces import NAME_PATTERN, prefix_of
 from kvcommon.lease_ids import MIGRATED_OWNER, OWNER_MAX
-from kvnode import limits
 from kvnode.errors import ChangeRefused, InvalidRequest, PermissionDenied
+from kvnode.rules import KEY_SIZE_BYTES_MAX
 from kvnode.security.principal import ALL, Permissions
 
 ADMIN = "admin"
@@ -132,9 +132,9 @@ def apply_change(rules: AccessRules, request: ChangeAccessRequest, now_ms: int) 
 
 def _set_role(rules: AccessRules, role: AccessRole) -> None:
     _check_name("set_role.name", role.name)
-    if any(len(prefix) > limits.KEY_SIZE_BYTES_MAX for prefix in (*role.read, *role.write)):
+    if any(len(prefix) > KEY_SIZE_BYTES_MAX for prefix in (*role.read, *role.write)):
         raise InvalidRequest(
-            "set_role", f"a prefix is longer than the maximum key size of {limits.KEY_SIZE_BYTES_MAX} bytes"
+            "set_role", f"a prefix is longer than the maximum key size of {KEY_SIZE_BYTES_MAX} bytes"
         )
     _replace(rules.roles, "name", role.name, role)
 

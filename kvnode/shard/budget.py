@@ -10,36 +10,25 @@ and results for retries. Admission cannot see those bytes, so the leader writes 
 
 from __future__ import annotations
 
-from typing import Final
-
-from kvnode import limits
+from kvnode import rules
 from kvnode.shard.version import Version
-
-_WRITE_ROWS: Final = 4
-"""Writing a key with its event and its indexes takes about as long as reading this many rows."""
-_PAGE_SIZE_BYTES: Final = 4096
-_ROW_SIZE_BYTES: Final = 64
-DELETES_WITHOUT_SPACE: Final = 16
-"""An entry may always delete this many keys, so that a full store can be emptied."""
-SMALL_RESPONSE_SIZE_BYTES: Final = 1024
-"""A response of up to this size is stored for retries however little space is left."""
 
 
 def read_cost(key: bytes, size_bytes: int) -> int:
     """Return the work of reading a row with a value of `size_bytes`."""
-    return limits.scan_cost(key) + (size_bytes >> 10)
+    return rules.scan_cost(key) + (size_bytes >> rules.READ_SIZE_SHIFT)
 
 
 def copy_cost(size_bytes: int) -> int:
     """Return the work of copying bytes that stay in memory. The rate limits the memory, not the time."""
-    return size_bytes >> 8
+    return size_bytes >> rules.COPY_SIZE_SHIFT
 
 
 def write_cost(key: bytes, size_bytes: int, old: Version | None) -> int:
     """Return the work of writing a value of `size_bytes`. Events and history also keep the old value."""
     if old is not None and old.value is not None:
         size_bytes += len(old.value)
-    return _WRITE_ROWS * limits.scan_cost(key) + copy_cost(size_bytes)
+    return rules.WRITE_COST * rules.scan_cost(key) + copy_cost(size_bytes)
 
 
 def delete_space(key: bytes, is_adjacent: bool) -> int:
@@ -48,8 +37,10 @@ def delete_space(key: bytes, is_adjacent: bool) -> int:
     A tombstone has two rows with the key, and a long key takes three times its size. The store also copies
     the key's page, unless the key is adjacent to another deleted one.
     """
-    key_bytes = len(key) if limits.scan_cost(key) == 1 else 3 * len(key)
-    return 2 * (key_bytes + _ROW_SIZE_BYTES) + (0 if is_adjacent else _PAGE_SIZE_BYTES)
+    key_bytes = len(key) if rules.scan_cost(key) == 1 else 3 * len(key)
+    return 2 * (key_bytes + rules.DELETE_ROW_SIZE_BYTES) + (
+        0 if is_adjacent else rules.DELETE_PAGE_SIZE_BYTES
+    )
 
 
 class WorkMeter:
@@ -77,13 +68,13 @@ class Budget:
 
 
 def too_much_work() -> str:
-    """Return the explanation for a request that has exceeded `limits.ENTRY_WORK_MAX`."""
-    work_max = limits.ENTRY_WORK_MAX
+    """Return the explanation for a request that has exceeded `rules.ENTRY_WORK_MAX`."""
+    work_max = rules.ENTRY_WORK_MAX
     return (
         f"the request is too much work for one step: in one shard, it may read about {work_max} small keys "
-        f"or {work_max >> 10} MiB, or replace or delete about {work_max // (1 + _WRITE_ROWS)} small keys or "
-        f"{work_max // 5 >> 10} MiB, and a key counts four more times for every 512 bytes of its "
-        "length; nothing was written. Split it into smaller requests"
+        f"or {work_max >> 10} MiB, or replace or delete about {work_max // (1 + rules.WRITE_COST)} small "
+        f"keys or {work_max // 5 >> 10} MiB, and a key counts four more times for every 512 bytes of "
+        "its length; nothing was written. Split it into smaller requests"
     )
 
 

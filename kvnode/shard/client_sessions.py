@@ -24,14 +24,13 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from kvapi.v1 import replication_pb2
-from kvnode import limits
+from kvnode import rules
 from kvnode.codec.messages import RequestId
 from kvnode.errors import CompareFailed, InvalidRequest, KvnodeError, OutcomeUnknown, SessionExpired
 from kvnode.types import Hlc, Index, Value
 
-RESULT_OVERHEAD_BYTES: Final = 120
-SKEW: Hlc = limits.CLOCK_SKEW_MS_MAX << 16
-IDLE: Hlc = limits.CLIENT_SESSION_IDLE_MS_MAX << 16
+SKEW: Hlc = rules.CLOCK_SKEW_MS_MAX << 16
+IDLE: Hlc = rules.CLIENT_SESSION_IDLE_MS_MAX << 16
 
 
 class WriteResult(Value):
@@ -118,7 +117,7 @@ class _Session:
 
     @property
     def response_bytes(self) -> int:
-        return self.size_bytes - RESULT_OVERHEAD_BYTES * len(self.results)
+        return self.size_bytes - rules.RESULT_OVERHEAD_BYTES * len(self.results)
 
 
 class _User:
@@ -221,14 +220,14 @@ class ClientSessions:
         if request.acknowledged > session.forgotten:
             self._forget_up_to(session, request.acknowledged)
         while (
-            len(session.results) > limits.CLIENT_RESULTS_PER_SESSION_MAX
-            or session.size_bytes > limits.CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX
+            len(session.results) > rules.CLIENT_RESULTS_PER_SESSION_MAX
+            or session.size_bytes > rules.CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX
         ):
             self._forget_lowest(session)
         self._on_changed(name, session.response_bytes)
-        while len(self._sessions) > limits.CLIENT_SESSIONS_PER_SHARD_MAX:
+        while len(self._sessions) > rules.CLIENT_SESSIONS_PER_SHARD_MAX:
             self._evict(max(self._users.values(), key=_by_sessions))
-        while self._size_bytes > limits.CLIENT_RESULTS_SIZE_BYTES_MAX and len(self._sessions) > 1:
+        while self._size_bytes > rules.CLIENT_RESULTS_SIZE_BYTES_MAX and len(self._sessions) > 1:
             self._evict(max(self._users.values(), key=_by_size))
 
     def _user(self, number: int) -> _User:
@@ -261,7 +260,7 @@ class ClientSessions:
     def _count(self, session: _Session, size_bytes: int, results: int) -> None:
         session.size_bytes += size_bytes
         session.user.size_bytes += size_bytes
-        session.user.response_bytes += size_bytes - results * RESULT_OVERHEAD_BYTES
+        session.user.response_bytes += size_bytes - results * rules.RESULT_OVERHEAD_BYTES
         self._size_bytes += size_bytes
 
     def _on_changed(self, name: bytes, response_bytes: int) -> None:
@@ -365,8 +364,8 @@ def _by_response_bytes(user: _User) -> tuple[int, int]:
 
 def _size(result: Result) -> int:
     if isinstance(result, TxnResult):
-        return RESULT_OVERHEAD_BYTES + len(result.response)
-    return RESULT_OVERHEAD_BYTES + (len(result.message) if isinstance(result, CompareFailure) else 0)
+        return rules.RESULT_OVERHEAD_BYTES + len(result.response)
+    return rules.RESULT_OVERHEAD_BYTES + (len(result.message) if isinstance(result, CompareFailure) else 0)
 
 
 def _encode(session: _Session) -> bytes:

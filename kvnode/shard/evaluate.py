@@ -13,7 +13,7 @@ import xxhash
 
 from kvapi.v1 import kv_pb2
 from kvcommon.key_text import quote_key
-from kvnode import limits
+from kvnode import rules
 from kvnode.codec.messages import (
     BatchOperation,
     BatchResult,
@@ -40,10 +40,7 @@ from kvnode.types import Hlc, Index
 EQUAL: Final[int] = kv_pb2.COMPARE_OPERATOR_EQUAL
 NOT_EQUAL: Final[int] = kv_pb2.COMPARE_OPERATOR_NOT_EQUAL
 GREATER: Final[int] = kv_pb2.COMPARE_OPERATOR_GREATER
-_CACHED_VALUE_SIZE_BYTES_MAX: Final = 16 * 1024
 
-_PREFIX_SEEKS_MAX: Final = 1_000
-"""The keys of a lease may lie in this many of a caller's prefixes. This bounds the work of checking them."""
 
 Operations = list[BatchOperation]
 Results = list[BatchResult]
@@ -79,7 +76,7 @@ def check_lease_keys(expiry: Expiry, lease: int, prefixes: list[bytes]) -> int:
     key = next(expiry.keys_of(lease), None)
     seeks = 0
     for prefix in sorted(prefixes):
-        if key is None or seeks == _PREFIX_SEEKS_MAX:
+        if key is None or seeks == rules.LEASE_PREFIX_SEEKS_MAX:
             break
         if key.startswith(prefix):
             seeks += 1
@@ -231,7 +228,7 @@ def can_never_match(state: State, part: TransactionPart) -> bool:
     A key's revision only grows, even when the key is deleted and created again. This is only a shortcut, so
     it stops after one step of work.
     """
-    budget = Budget(state.meter, limits.STEP_WORK_MAX)
+    budget = Budget(state.meter, rules.STEP_WORK_MAX)
     for compare in part.compare:
         if budget.left > 0 and compare.revision and (compare.operator or EQUAL) == EQUAL:
             version = state.version(compare.key)
@@ -245,7 +242,7 @@ class ReadSet:
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._budget = Budget(state.meter, limits.ENTRY_WORK_MAX)
+        self._budget = Budget(state.meter, rules.ENTRY_WORK_MAX)
         self._field = "compare"
         """The part of the request that an error about the budget names."""
         self.versions: Versions = {}
@@ -288,7 +285,7 @@ class ReadSet:
         if version is None:
             self.versions[key] = None
         elif version.value is not None and key not in self.versions:
-            if len(version.value) <= _CACHED_VALUE_SIZE_BYTES_MAX:
+            if len(version.value) <= rules.CACHED_VALUE_SIZE_BYTES_MAX:
                 self.versions[key] = version
                 self.versions_size_bytes += len(version.value)
         self._check_budget()
@@ -362,10 +359,10 @@ class ReadSet:
                 result_bytes = len(result.encode())
                 size += result_bytes
                 self._state.meter.total += copy_cost(result_bytes)
-            if size > limits.TRANSACTION_RESULTS_SIZE_BYTES_MAX:
+            if size > rules.TRANSACTION_RESULTS_SIZE_BYTES_MAX:
                 raise InvalidRequest(
                     field,
-                    f"the reads return more than {limits.TRANSACTION_RESULTS_SIZE_BYTES_MAX} bytes from "
+                    f"the reads return more than {rules.TRANSACTION_RESULTS_SIZE_BYTES_MAX} bytes from "
                     "one shard; read less in one transaction",
                 )
             results.append(result)
@@ -390,17 +387,15 @@ class ReadSet:
 
     def _range(self, request: RangeRequest) -> RangeResponse:
         response = RangeResponse()
-        limit = request.limit or limits.RANGE_LIMIT_DEFAULT
+        limit = request.limit or rules.RANGE_LIMIT_DEFAULT
         size = 0
         last = b""
         self._record_read(request.prefix, None)
-        page = Budget(self._state.meter, limits.STEP_WORK_MAX)
+        page = Budget(self._state.meter, rules.STEP_WORK_MAX)
         for key, version in self._state.scan(*prefix_interval(request.prefix)):
             value = version.value if version.value is not None and not request.keys_only else b""
             # End the page at half of the part's size limit, so that one range alone does not exceed it.
-            large = (
-                size > 0 and 2 * (size + len(key) + len(value)) > limits.TRANSACTION_RESULTS_SIZE_BYTES_MAX
-            )
+            large = size > 0 and 2 * (size + len(key) + len(value)) > rules.TRANSACTION_RESULTS_SIZE_BYTES_MAX
             self._check_budget()
             if len(last) and (len(response.items) == limit or large or page.left < 0):
                 response.next_page_token = last
@@ -426,10 +421,10 @@ class ReadSet:
 
 def _check_kept_bytes(size_bytes: int, field: str) -> None:
     """Bound the space that a small request takes, because changing a key's TTL writes its whole row again."""
-    if size_bytes > limits.TRANSACTION_RESULTS_SIZE_BYTES_MAX:
+    if size_bytes > rules.TRANSACTION_RESULTS_SIZE_BYTES_MAX:
         raise InvalidRequest(
             field,
-            f"the values whose TTL is changed have more than {limits.TRANSACTION_RESULTS_SIZE_BYTES_MAX} "
+            f"the values whose TTL is changed have more than {rules.TRANSACTION_RESULTS_SIZE_BYTES_MAX} "
             "bytes in one shard; change fewer keys in one transaction",
         )
 

@@ -13,20 +13,12 @@ from typing import Final
 
 from kvapi.v1 import kv_pb2
 from kvcommon.key_text import quote_key
-from kvnode import limits
+from kvnode import rules
 from kvnode.errors import LeaseEnded
 from kvnode.invariant import invariant
 from kvnode.protocol.lease_clock import expiry
 from kvnode.protocol.two_phase_commit.locks import revision_lock_of
-from kvnode.shard.budget import (
-    DELETES_WITHOUT_SPACE,
-    Budget,
-    SpaceAllowance,
-    WorkMeter,
-    delete_space,
-    read_cost,
-    write_cost,
-)
+from kvnode.shard.budget import Budget, SpaceAllowance, WorkMeter, delete_space, read_cost, write_cost
 from kvnode.shard.leases import LeaseGrants, LeaseNames, Leases
 from kvnode.shard.placement import Table
 from kvnode.shard.version import Version
@@ -38,7 +30,6 @@ LEASES: Final = b"q"
 LEASE_TIME_FIELDS: Final = struct.Struct(">QQQ")
 EXPIRED: Final[int] = kv_pb2.EVENT_CAUSE_EXPIRED
 REVOKED: Final[int] = kv_pb2.EVENT_CAUSE_REVOKED
-OVERDUE_MS: Final = 200
 LOOKAHEAD_MS: Final = 2_000
 """A scan for due keys looks this far ahead for the next expiry, so that no scan is needed until then.
 
@@ -68,26 +59,26 @@ class Due:
         self._is_locked = is_locked
         self._meter = meter
         self._space = space
-        self._budget = Budget(meter, limits.STEP_WORK_MAX)
+        self._budget = Budget(meter, rules.STEP_WORK_MAX)
 
     @property
     def is_full(self) -> bool:
         """True if further keys must wait for the next entry."""
         count = len(self.keys)
-        return count >= limits.EXPIRE_MAX or self._budget.left < 0 or self._is_out_of_space(count)
+        return count >= rules.EXPIRE_MAX or self._budget.left < 0 or self._is_out_of_space(count)
 
     @property
     def has_skipped_too_much(self) -> bool:
         """True if the entry must stop looking for unlocked keys of leases."""
-        return self.skipped_work >= limits.STEP_WORK_MAX + limits.ENTRY_WORK_MAX
+        return self.skipped_work >= rules.STEP_WORK_MAX + rules.ENTRY_WORK_MAX
 
     @property
     def is_half_full(self) -> bool:
         """True if half of the keys or half of the work is used."""
-        return len(self.keys) >= limits.EXPIRE_MAX // 2 or self._budget.left < limits.STEP_WORK_MAX // 2
+        return len(self.keys) >= rules.EXPIRE_MAX // 2 or self._budget.left < rules.STEP_WORK_MAX // 2
 
     def _is_out_of_space(self, count: int) -> bool:
-        return count >= DELETES_WITHOUT_SPACE and not self._space.fits(self.space_bytes)
+        return count >= rules.DELETES_WITHOUT_SPACE and not self._space.fits(self.space_bytes)
 
     def add(self, key: bytes, cause: int) -> bool:
         """Add a key. Return False if it is locked, and must therefore stay."""
@@ -123,21 +114,21 @@ class Due:
                 self._skip(work)
                 return False
             listed.append(key)
-            if work > limits.KEYSPACE_DELETE_WORK_MAX:
+            if work > rules.KEYSPACE_DELETE_WORK_MAX:
                 break
         first = len(self.keys)
         space_bytes = self.space_bytes
         left = self._budget.left
         for count, key in enumerate(listed):
-            if left - self._budget.left > limits.KEYSPACE_DELETE_WORK_MAX or self._is_out_of_space(count):
+            if left - self._budget.left > rules.KEYSPACE_DELETE_WORK_MAX or self._is_out_of_space(count):
                 break
             self.add(key, cause)
-        if len(self.keys) - first == len(listed) and work <= limits.KEYSPACE_DELETE_WORK_MAX:
+        if len(self.keys) - first == len(listed) and work <= rules.KEYSPACE_DELETE_WORK_MAX:
             return True
         del self.keys[first:]
         self.space_bytes = space_bytes
         self._budget.reserve(self._budget.left - left)
-        self._skip(limits.KEYSPACE_DELETE_WORK_MAX)
+        self._skip(rules.KEYSPACE_DELETE_WORK_MAX)
         self.large_leases.append(lease)
         return False
 
@@ -233,14 +224,14 @@ class Expiry:
     def has_candidates(self) -> bool:
         """False if `overdue` would certainly yield nothing."""
         return bool(self.leases.ending) or (
-            self.keys > 0 and self._none_before <= self.lease_time_ms - OVERDUE_MS
+            self.keys > 0 and self._none_before <= self.lease_time_ms - rules.OVERDUE_MS
         )
 
     def overdue(self) -> Iterator[bytes]:
         """Yield the first keys that should already have been deleted."""
-        yield from islice(self._due_keys(self.lease_time_ms - OVERDUE_MS), limits.EXPIRE_MAX)
+        yield from islice(self._due_keys(self.lease_time_ms - rules.OVERDUE_MS), rules.EXPIRE_MAX)
         leased_keys = chain.from_iterable(map(self.keys_of, sorted(self.leases.ending)))
-        yield from islice(leased_keys, limits.EXPIRE_MAX)
+        yield from islice(leased_keys, rules.EXPIRE_MAX)
 
     def _due_keys(self, lease_time_ms: int) -> Iterator[bytes]:
         for row_key in self._due_rows(lease_time_ms, b""):
@@ -295,14 +286,14 @@ class Expiry:
         While leases are ending, keys with a TTL get at most half of the batch. Keys of leases fill the rest.
         Return the `resume_at` for the next entry, which is empty unless this one stops after locked keys.
         """
-        for _ in range(limits.EXPIRE_MAX):
+        for _ in range(rules.EXPIRE_MAX):
             if not (lease := self.leases.first_due(self.lease_time_ms)):
                 break
             self.leases.end(lease, EXPIRED)
         stopped_at = b""
         for row_key in self._due_rows(self.lease_time_ms, resume_at):
             is_full = due.is_full or (len(self.leases.ending) > 0 and due.is_half_full)
-            if is_full or due.skipped_work >= limits.STEP_WORK_MAX:
+            if is_full or due.skipped_work >= rules.STEP_WORK_MAX:
                 stopped_at = row_key if due.skipped_work else b""
                 break
             due.add(row_key[9:], EXPIRED)

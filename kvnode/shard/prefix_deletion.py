@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvnode import limits
+from kvnode import rules
 from kvnode.codec.messages import DeletePrefixCommand
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.shard.budget import Budget, write_cost
@@ -22,7 +22,7 @@ class PrefixPage:
         if self._end is not None and self._start >= self._end:
             self._start = self._end
             return
-        budget = Budget(state.meter, limits.STEP_WORK_MAX)
+        budget = Budget(state.meter, rules.STEP_WORK_MAX)
         is_first = True
         for key, version in state.scan(self._start, self._end):
             if len(self.versions) == command.limit or (budget.left < 0 and not is_first):

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, Protocol, TypeVar
 
 from kvapi.v1 import replication_pb2
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.codec.messages import (
     CollectCommand,
     Command,
@@ -682,7 +682,7 @@ class Replica:
         last = raft.applicable if lookahead is None else min(raft.applicable, lookahead.advance())
         if machine.applied >= last:
             return False
-        budget = Budget(machine.meter, limits.APPLY_WORK_MAX)
+        budget = Budget(machine.meter, rules.APPLY_WORK_MAX)
         room = self.room
         page_bytes = 0 if room is None else room.page_bytes
         flush_bytes_max = self._flush_bytes(page_bytes) + (

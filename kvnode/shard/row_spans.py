@@ -7,7 +7,7 @@ read.
 from __future__ import annotations
 
 from kvcommon.keyspaces import prefix_of
-from kvnode import limits
+from kvnode import rules
 from kvnode.codec.messages import Command, KeyspaceRequest, TransactionId, TransactionPart
 from kvnode.protocol.two_phase_commit.messages import txn_of
 from kvnode.shard.evaluate import prefix_interval, written_keys
@@ -48,7 +48,7 @@ def rows_of(machine: StateMachine, command: Command) -> RowSet:
         return _rows_of_keyspace_write(machine, command.keyspace)
     if (deletion := command.delete_prefix) is not None:
         start = max(deletion.prefix, deletion.start)
-        return [data_span(start, prefix_interval(deletion.prefix).end, deletion.limit, limits.STEP_WORK_MAX)]
+        return [data_span(start, prefix_interval(deletion.prefix).end, deletion.limit, rules.STEP_WORK_MAX)]
     if command.keyspace_step is not None:
         return rows_of_step(machine, command.keyspace_step.keyspace)
     if command.decide is not None:
@@ -67,8 +67,8 @@ def rows_of_part(part: TransactionPart) -> RowSet:
         if operation.get is not None:
             rows.append(DATA + operation.get.key)
         elif (read := operation.range) is not None:
-            limit = read.limit or limits.RANGE_LIMIT_DEFAULT
-            rows.append(data_span(read.prefix, prefix_interval(read.prefix).end, limit, limits.STEP_WORK_MAX))
+            limit = read.limit or rules.RANGE_LIMIT_DEFAULT
+            rows.append(data_span(read.prefix, prefix_interval(read.prefix).end, limit, rules.STEP_WORK_MAX))
     return rows
 
 
@@ -95,17 +95,17 @@ def _rows_of_keyspace_write(machine: StateMachine, request: KeyspaceRequest) -> 
     keyspace = machine.keyspaces.by_name.get(request.keyspace)
     if keyspace is None:
         prefix = prefix_of(request.keyspace)
-        return [data_span(prefix, prefix_interval(prefix).end, limits.STEP_WORK_MAX, limits.STEP_WORK_MAX)]
+        return [data_span(prefix, prefix_interval(prefix).end, rules.STEP_WORK_MAX, rules.STEP_WORK_MAX)]
     if request.lease_revoke is not None:
         name = lease_name(keyspace, request.lease_revoke.ID)
         return [_keys_of_lease(machine, machine.expiry.names.by_name.get(name, 0))]
     if request.copy is not None:
         copied = request.copy.keys + [event.kv for event in request.copy.events if event.kv is not None]
         return [DATA + keyspace.prefix + kv.key for kv in copied]
-    rows = rows_of_keys(request, limits.ENTRY_WORK_MAX)
+    rows = rows_of_keys(request, rules.ENTRY_WORK_MAX)
     for operation in operations_of(request):
         if operation.request_range is not None and operation.request_range.revision > 0:
-            rows.append(keyspace.history_span(operation.request_range.revision + 1, limits.ENTRY_WORK_MAX))
+            rows.append(keyspace.history_span(operation.request_range.revision + 1, rules.ENTRY_WORK_MAX))
     return rows
 
 
@@ -116,7 +116,7 @@ def rows_of_step(machine: StateMachine, name: str) -> RowSet:
     if deletion is None:
         return []
     ranges = ranges_of_next_step(deletion)
-    work_max = limits.KEYSPACE_DELETE_WORK_MAX
+    work_max = rules.KEYSPACE_DELETE_WORK_MAX
     if not deletion.lease:
         return [data_span(each.start, each.end, work_max, work_max) for each in ranges]
     left = ranges[0]
@@ -130,31 +130,31 @@ def _rows_of_maintenance(machine: StateMachine, command: Command) -> RowSet:
         return [_keys_of_lease(machine, command.revoke.lease)]
     if command.expire is not None:
         now_ms = max(expiry.lease_time_ms, command.age_ms)
-        leases = sorted(expiry.leases.ending) + expiry.leases.some_due(now_ms, limits.EXPIRE_MAX)
-        rows: RowSet = [_keys_of_lease(machine, lease) for lease in leases[: limits.EXPIRE_MAX]]
+        leases = sorted(expiry.leases.ending) + expiry.leases.some_due(now_ms, rules.EXPIRE_MAX)
+        rows: RowSet = [_keys_of_lease(machine, lease) for lease in leases[: rules.EXPIRE_MAX]]
         if expiry.keys:
             start = max(command.expire.resume_at, expiry.first_due_row)
-            rows.append(_index(start, _numbered(EXPIRING, now_ms + 1), limits.EXPIRE_MAX))
+            rows.append(_index(start, _numbered(EXPIRING, now_ms + 1), rules.EXPIRE_MAX))
         return rows
     if command.collect is not None:
         end = _numbered(TOMBSTONE, command.collect.horizon + 1)
-        return [_index(_numbered(TOMBSTONE, machine.gc_threshold), end, limits.STEP_WORK_MAX)]
+        return [_index(_numbered(TOMBSTONE, machine.gc_threshold), end, rules.STEP_WORK_MAX)]
     collect = command.keyspace_collect
     keyspace = None if collect is None else machine.keyspaces.by_name.get(collect.keyspace)
     if collect is None or keyspace is None:
         return []
-    history = keyspace.history_span(keyspace.info.oldest_revision, limits.STEP_WORK_MAX)
+    history = keyspace.history_span(keyspace.info.oldest_revision, rules.STEP_WORK_MAX)
     history.rows_max = keyspace.info.oldest_ordinal + collect.limit
     if keyspace.info.state != DROPPING:
         return [history]
     start = max(keyspace.info.dropped_up_to, keyspace.prefix)
-    return [history, data_span(start, keyspace.end, collect.limit, limits.STEP_WORK_MAX)]
+    return [history, data_span(start, keyspace.end, collect.limit, rules.STEP_WORK_MAX)]
 
 
 def _keys_of_lease(machine: StateMachine, lease: int) -> Span:
     """Return the keys that one entry deletes with a lease. A keyspace's lease loses many at once."""
     is_named = lease in machine.expiry.names.by_lease
-    rows_max = 1 + limits.KEYSPACE_DELETE_WORK_MAX // 5 if is_named else limits.EXPIRE_MAX
+    rows_max = 1 + rules.KEYSPACE_DELETE_WORK_MAX // 5 if is_named else rules.EXPIRE_MAX
     start = _numbered(LEASED, lease)
     return _index(start, prefix_interval(start).end or start, rows_max)
 
@@ -164,7 +164,7 @@ def _numbered(prefix: bytes, number: int) -> bytes:
 
 
 def _index(start: bytes, end: bytes, rows_max: int) -> Span:
-    return Span(start, end, rows_max, limits.ENTRY_WORK_MAX, refers_to=_indexed_row)
+    return Span(start, end, rows_max, rules.ENTRY_WORK_MAX, refers_to=_indexed_row)
 
 
 def _indexed_row(index_key: bytes) -> bytes:

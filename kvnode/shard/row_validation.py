@@ -14,7 +14,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from kvapi.v1 import keyspaces_pb2, members_pb2, replication_pb2
-from kvnode import limits
+from kvnode import rules
 from kvnode.errors import Corrupt
 from kvnode.protocol.eventual.watermarks import decode_watermarks
 from kvnode.shard.client_sessions import session_name
@@ -29,7 +29,7 @@ META_FIELDS: Final = struct.Struct(">QQQQQQQ")
 HORIZON_FIELDS: Final = struct.Struct(">QQQQ")
 _UNREADABLE: Final = (struct.error, DecodeError, IndexError, ValueError, RecursionError)
 _NUMBER: Final = struct.Struct(">Q")
-_KEY_SIZE_BYTES_MAX: Final = 1 + _NUMBER.size + limits.KEY_SIZE_BYTES_MAX
+_KEY_SIZE_BYTES_MAX: Final = 1 + _NUMBER.size + rules.KEY_SIZE_BYTES_MAX
 
 
 @contextmanager
@@ -92,7 +92,7 @@ class SnapshotValidator:
                 f"the snapshot for index {expected[0]}, term {expected[1]} holds the state at {position}"
             )
         found = (counts.keys, counts.tombstones, counts.superseded)
-        declared = (keys, tombstones, min(superseded, limits.SUPERSEDED_WRITES_PER_SHARD_MAX))
+        declared = (keys, tombstones, min(superseded, rules.SUPERSEDED_WRITES_PER_SHARD_MAX))
         if found != declared:
             raise Corrupt(
                 f"the snapshot has {found} keys, tombstones and superseded writes, but declares {declared}"
@@ -104,7 +104,7 @@ def _is_row(key: bytes, row: bytes, counts: _Counts) -> bool:
     rest = key[1:]
     if prefix == b"d":
         counts.keys += decode_version(row).value is not None
-        return 0 < len(rest) <= limits.KEY_SIZE_BYTES_MAX
+        return 0 < len(rest) <= rules.KEY_SIZE_BYTES_MAX
     if prefix == b"t":
         counts.tombstones += 1
         return len(rest) > _NUMBER.size and not row

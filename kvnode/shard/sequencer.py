@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.protocol.eventual.pending import UNLIMITED, PendingWrites
 from kvnode.protocol.eventual.write import Write
 from kvnode.shard.space_budget import Room
@@ -76,7 +76,7 @@ class Sequencer:
             sum(self._in_flight) + 1 > limits.SEQUENCE_ENTRIES_IN_FLIGHT_MAX
             or len(waiting) >= limits.TRANSACTION_WAITING_EVENTUAL_MAX
             or waiting.size_bytes >= limits.TRANSACTION_WAITING_EVENTUAL_SIZE_BYTES_MAX
-            or waiting.work >= limits.ENTRY_WORK_MAX
+            or waiting.work >= rules.ENTRY_WORK_MAX
         ):
             self.due = None  # No timer is needed: the apply that lifts the limit causes another call.
             return []

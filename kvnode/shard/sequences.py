@@ -15,6 +15,7 @@ import re
 from typing import Final
 
 from kvcommon.key_text import quote_key
+from kvnode import rules
 from kvnode.codec.messages import TransactionPart
 from kvnode.errors import InvalidRequest
 from kvnode.shard.budget import Budget, WorkMeter, read_cost
@@ -23,15 +24,6 @@ from kvnode.shard.row_layout import DATA
 from kvnode.types import Index
 
 OFFSET_ROW: Final = b"o"
-REACHABLE_NUMBER_MAX: Final = (1 << 56) - 1
-"""No cluster reaches a higher number, so a key with a higher one was named by the user.
-
-Raising the offset to such a number could exhaust the number space.
-"""
-SCAN_WORK_MAX: Final = 2_000
-"""Bounds one put's search for the newest name where other keys share the prefix."""
-SEARCH_WORK_MAX: Final = 20_000
-"""Bounds the searches of all sequential puts in one entry (invariant 15)."""
 _SUFFIX: Final = re.compile(rb"[0-9a-f]{16}")
 _NUMBER_MAX: Final = (1 << 64) - 1
 
@@ -51,7 +43,7 @@ class Sequences:
 
     def budget(self) -> Budget:
         """Return the budget for the searches of one entry."""
-        return Budget(self._meter, SEARCH_WORK_MAX)
+        return Budget(self._meter, rules.SEQUENCE_SEARCH_WORK_MAX)
 
     def next_number(self, key: bytes, revision: Index, budget: Budget) -> int:
         """Return the number that a sequential put of `key` gets at `revision`.
@@ -64,11 +56,12 @@ class Sequences:
         """
         prefix = DATA + key
         number = revision + self.offset
-        if number <= REACHABLE_NUMBER_MAX:
+        if number <= rules.SEQUENCE_NUMBER_REACHABLE_MAX:
             newer = self._table.scan(
-                sequential_key(prefix, REACHABLE_NUMBER_MAX), sequential_key(prefix, number) + b"\0"
+                sequential_key(prefix, rules.SEQUENCE_NUMBER_REACHABLE_MAX),
+                sequential_key(prefix, number) + b"\0",
             )
-            scan = Budget(self._meter, SCAN_WORK_MAX)
+            scan = Budget(self._meter, rules.SEQUENCE_SCAN_WORK_MAX)
             for row_key, row in newer:
                 if _SUFFIX.fullmatch(row_key, len(prefix)):
                     number = _NUMBER_MAX - int(row_key[len(prefix) :], 16) + 1

@@ -18,7 +18,7 @@ import xxhash
 from kvapi.v1 import kv_pb2
 from kvcommon.key_text import quote_key
 from kvcommon.lease_ids import OWNER_MAX
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.codec.messages import (
     BatchResult,
     CollectCommand,
@@ -61,18 +61,9 @@ from kvnode.protocol.two_phase_commit.locks import WORK_COUNTED_MIN, Interval, L
 from kvnode.protocol.two_phase_commit.messages import txn_of
 from kvnode.shard.apply_result import ApplyResult, Decision, Expired, Granted, Retired, Sequenced, Unfinished
 from kvnode.shard.blocked_writes import BlockedWrites
-from kvnode.shard.budget import (
-    SMALL_RESPONSE_SIZE_BYTES,
-    Budget,
-    SpaceAllowance,
-    WorkMeter,
-    copy_cost,
-    read_cost,
-    write_cost,
-)
+from kvnode.shard.budget import Budget, SpaceAllowance, WorkMeter, copy_cost, read_cost, write_cost
 from kvnode.shard.client_sessions import (
     LOST,
-    RESULT_OVERHEAD_BYTES,
     ClientSessions,
     CompareFailure,
     Result,
@@ -96,7 +87,7 @@ from kvnode.shard.event_buffer import EventBuffer, Source
 from kvnode.shard.expiry import REVOKED, Due, Expiry
 from kvnode.shard.keyspace import commands as keyspace_commands
 from kvnode.shard.keyspace.commands import KeyspaceEntry
-from kvnode.shard.keyspace.deletion import RANGE_COST, final_response, next_step
+from kvnode.shard.keyspace.deletion import final_response, next_step
 from kvnode.shard.keyspace.history import ACTIVE, Keyspace, Keyspaces
 from kvnode.shard.keyspace.leases import etcd_id_of, split_lease_name
 from kvnode.shard.leases import lease_id
@@ -141,8 +132,6 @@ _KEPT_VALUES_SIZE_BYTES_MAX: Final = 4096
 """A prepared transaction keeps the versions that it has read for its commit, unless they are larger."""
 _ENTRY_COST: Final = 10
 """Decoding and dispatching a small entry takes about as long as reading this many rows."""
-_LOCKS_SEARCHED_MAX: Final = 1_000
-"""A shard with more locks does not find out which of them concern a large lease, which therefore waits."""
 _U64: Final = struct.Struct(">Q")
 _hash: Final[Callable[[bytes, int], int]] = xxhash.xxh3_64_intdigest
 
@@ -357,7 +346,7 @@ class StateMachine:
         for key, row in self.scan_rows(start, end, False):
             if budget <= 0:
                 return count, key[1:]
-            budget -= _ROW_COST * limits.scan_cost(key) + len(row) // 1024
+            budget -= _ROW_COST * rules.scan_cost(key) + len(row) // 1024
             if not is_tombstone(row):
                 count += 1
         return count, None
@@ -455,9 +444,9 @@ class StateMachine:
         self._collect(command.horizon)
 
     def _collect(self, horizon: Index) -> None:
-        budget = Budget(self.meter, limits.STEP_WORK_MAX)
+        budget = Budget(self.meter, rules.STEP_WORK_MAX)
         place: Index = 0
-        for row_key, _ in list(islice(self._tombstones(horizon), limits.STEP_WORK_MAX + 1)):
+        for row_key, _ in list(islice(self._tombstones(horizon), rules.STEP_WORK_MAX + 1)):
             if budget.left < 0:  # The next entry continues at this threshold.
                 horizon = place
                 break
@@ -479,7 +468,7 @@ class StateMachine:
         horizon = 0
         for row_key, _ in self._tombstones(up_to):
             horizon = _U64.unpack_from(row_key, 1)[0]
-            count -= limits.scan_cost(row_key)
+            count -= rules.scan_cost(row_key)
             if count <= 0:
                 break
         return horizon
@@ -495,10 +484,10 @@ class StateMachine:
         self.superseded_total += 1
         self.table.put(SUPERSEDED + _U64.pack(self.superseded_total), encode_superseded(record))
         self.superseded[record.origin, record.sequence] = record
-        if len(self.superseded) > limits.SUPERSEDED_WRITES_PER_SHARD_MAX:
+        if len(self.superseded) > rules.SUPERSEDED_WRITES_PER_SHARD_MAX:
             self.superseded.popitem(last=False)
             self.table.delete(
-                SUPERSEDED + _U64.pack(self.superseded_total - limits.SUPERSEDED_WRITES_PER_SHARD_MAX)
+                SUPERSEDED + _U64.pack(self.superseded_total - rules.SUPERSEDED_WRITES_PER_SHARD_MAX)
             )
         self._mix(record.key)
 
@@ -545,7 +534,7 @@ class StateMachine:
 
     def _record(self, index: Index, request: RequestId, result: Result) -> None:
         result = _storable(result)
-        if isinstance(result, TxnResult) and len(result.response) > SMALL_RESPONSE_SIZE_BYTES:
+        if isinstance(result, TxnResult) and len(result.response) > rules.SMALL_RESPONSE_SIZE_BYTES:
             if not self.space.take(len(result.response)):
                 result = LOST
         self._remember(index, request, result)
@@ -736,9 +725,9 @@ class StateMachine:
         locks = self.transactions.locks
         if not locks.read_keys_within(Interval(start, end)):
             return False
-        if locks.count > _LOCKS_SEARCHED_MAX:
+        if locks.count > rules.LEASE_LOCKS_SEARCHED_MAX:
             return True
-        self.meter.total += RANGE_COST * locks.count
+        self.meter.total += rules.KEYSPACE_RANGE_COST * locks.count
         for txn in self.transactions.prepared:
             held = locks.held(txn)
             for locked in [*held.ranges, *[Interval(key, key + b"\0") for key in held.reads]]:
@@ -1061,7 +1050,7 @@ class StateMachine:
         self._step += 1
         self.events.source = source_of(write)
         # Clamp a timestamp from a fast clock to the leader's time plus the maximum clock skew.
-        hlc = min(write.hlc, now + (limits.CLOCK_SKEW_MS_MAX << 16))
+        hlc = min(write.hlc, now + (rules.CLOCK_SKEW_MS_MAX << 16))
         adds = write.adds
         if old is not None and (adds or base >= old.effective_index or origin == (old.node, old.incarnation)):
             # The write is an increment, or its origin had seen or written the old version. It is therefore
@@ -1092,7 +1081,7 @@ class StateMachine:
 
 
 def _storable(result: Result) -> Result:
-    size_bytes_max = limits.CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX - RESULT_OVERHEAD_BYTES
+    size_bytes_max = rules.CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX - rules.RESULT_OVERHEAD_BYTES
     if isinstance(result, TxnResult) and len(result.response) > size_bytes_max:
         return LOST  # It would evict itself and all other results of its session.
     return result

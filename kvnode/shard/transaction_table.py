@@ -20,7 +20,7 @@ from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from kvnode import limits
+from kvnode import rules
 from kvnode.codec.messages import (
     DecideCommand,
     EarlyCommit,
@@ -200,9 +200,9 @@ class TransactionTable:
     def is_full(self) -> bool:
         """True if no further transaction can be prepared."""
         return (
-            len(self.prepared) >= limits.TRANSACTIONS_PREPARED_PER_SHARD_MAX
-            or self.size_bytes >= limits.TRANSACTIONS_PREPARED_SIZE_BYTES_MAX
-            or self.locks.ranges >= limits.TRANSACTION_RANGES_PER_SHARD_MAX
+            len(self.prepared) >= rules.TRANSACTIONS_PREPARED_PER_SHARD_MAX
+            or self.size_bytes >= rules.TRANSACTIONS_PREPARED_SIZE_BYTES_MAX
+            or self.locks.ranges >= rules.TRANSACTION_RANGES_PER_SHARD_MAX
         )
 
     # ---- transitions ---------------------------------------------------------------------------------------
@@ -304,7 +304,7 @@ class TransactionTable:
         outcome.number = self.ends
         self._changed_ends[outcome.number] = txn
         self._insert(txn, outcome)
-        if len(self.ended) > limits.TRANSACTION_OUTCOMES_PER_SHARD_MAX:
+        if len(self.ended) > rules.TRANSACTION_OUTCOMES_PER_SHARD_MAX:
             forgotten, old = self.ended.popitem(last=False)
             self.horizon = max(self.horizon, forgotten.start)
             self._drop_row(old.number, forgotten)

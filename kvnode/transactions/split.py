@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvcommon import hashing
-from kvnode import limits
+from kvnode import rules
 from kvnode.codec.messages import BatchOperation, ResponseLayout, ResultSource, TransactionPart, TxnRequest
 from kvnode.shard.evaluate import written_keys
 from kvnode.types import Shard
@@ -48,7 +48,7 @@ class ShardedTxn:
             for shard in shards:
                 (self._part(shard).then if is_then else self._part(shard).otherwise).append(operation)
             if operation.range is not None and len(shards) > 1:
-                sources.append(ResultSource(merge_limit=operation.range.limit or limits.RANGE_LIMIT_DEFAULT))
+                sources.append(ResultSource(merge_limit=operation.range.limit or rules.RANGE_LIMIT_DEFAULT))
             else:
                 sources.append(ResultSource(shard=shards[0]))
         return sources

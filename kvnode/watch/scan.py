@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvapi.v1 import kv_pb2
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.shard.event_buffer import position_after
 from kvnode.shard.row_layout import data_span
 from kvnode.shard.state_machine import EVENTUAL, StateMachine
@@ -61,7 +61,7 @@ class Scan:
         size = 0
         rows_left = EXAMINED_PER_BATCH_MAX
         for key, version in self._versions():
-            cost = limits.scan_cost(key)
+            cost = rules.scan_cost(key)
             budget.left_us -= VISIT_US * cost
             if version is not None and version.value is not None and self._contains(version):
                 size += len(key) + len(version.value)

@@ -6,7 +6,7 @@ import functools
 import random
 
 from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
-from kvnode import limits
+from kvnode import rules
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.memtable import Table
 from kvnode.types import Entry
@@ -81,7 +81,7 @@ def rows() -> tuple[tuple[bytes, bytes], ...]:
     machine.before_freeze()
     found = tuple(table.scan(b"", None))
     assert {key[0] for key, _ in found} == set(b"bcdehjkmnpqstuwyz"), "a kind of row is missing"
-    assert len(found) < limits.STEP_WORK_MAX
+    assert len(found) < rules.STEP_WORK_MAX
     return found
 
 

@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from kvnode import limits
+from kvnode import limits, rules
 from tests.golden.cluster_script import ScriptCluster
 from tests.golden.nodes_script import ScriptNodes
 from tests.golden.two_phase_script import ScriptShards
@@ -59,7 +59,7 @@ def run(text: str) -> str:
                     if isinstance(environment, ExitStack):
                         stack.enter_context(environment)
                 elif name == "limit":
-                    patch.setattr(limits, words[0], int(words[1]))
+                    patch.setattr(rules if hasattr(rules, words[0]) else limits, words[0], int(words[1]))
                 else:
                     assert environment is not None, f"a script must begin with one of {list(ENVIRONMENTS)}"
                     getattr(environment, "do_" + name)(*words)

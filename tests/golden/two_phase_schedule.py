@@ -30,7 +30,7 @@ from typing import Any
 from unittest.mock import patch
 
 from kvapi.v1 import kv_pb2, replication_pb2
-from kvnode import limits
+from kvnode import rules
 from kvnode.errors import KvnodeError, SessionExpired
 from kvnode.protocol.two_phase_commit.attempt import Aborted, Outcome
 from kvnode.protocol.two_phase_commit.messages import txn_of
@@ -44,7 +44,7 @@ from tests.golden.txn_notation import format_apply_result, format_command, forma
 from tests.support.messages import to_generated
 
 DEPOSIT = 100
-IDLE_MS = limits.CLIENT_SESSION_IDLE_MS_MAX + 1
+IDLE_MS = rules.CLIENT_SESSION_IDLE_MS_MAX + 1
 STEPS = 300
 ROUNDS_MAX = 50
 
@@ -70,7 +70,7 @@ class Schedule(PureShards):
         self.reordering = rng.choice((0.0, 0.3, 1.0))
         self.stale_view_chance = rng.choice((0.0, 0.3))
         self.crash_chance = rng.choice((0.0, 0.01, 0.04))
-        self.ends_kept = rng.choice((1, 4, limits.TRANSACTION_OUTCOMES_PER_SHARD_MAX))
+        self.ends_kept = rng.choice((1, 4, rules.TRANSACTION_OUTCOMES_PER_SHARD_MAX))
         self.history: list[str] = []
         self.accounts = [f"{name}{shard.number}" for name in "ab" for shard in self.shards]
         self.clients: dict[str, Client] = {}
@@ -337,7 +337,7 @@ class Schedule(PureShards):
 
     def run(self, steps: int = STEPS) -> None:
         """Create the accounts, run `steps` random events, heal, and check the final state."""
-        with patch.object(limits, "TRANSACTION_OUTCOMES_PER_SHARD_MAX", self.ends_kept):
+        with patch.object(rules, "TRANSACTION_OUTCOMES_PER_SHARD_MAX", self.ends_kept):
             for account in self.accounts:
                 put = replication_pb2.PutCommand(key=account.encode(), value=b"%d" % DEPOSIT)
                 self.apply(self.shards[int(account[-1])], Command(put=put))

@@ -20,7 +20,7 @@ import kvtesting
 from kvctl.cli.errors import CliError
 from kvctl.remote.faults import FaultClient
 from kvctl.remote.probe import ClusterProbe
-from kvnode import limits
+from kvnode import rules
 from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS
 
@@ -63,7 +63,7 @@ def test_advance_time_deletes_exactly_the_keys_that_are_due(
     kvnode_server: kvtesting.Cluster, client: kvclient.Client
 ) -> None:
     """The due keys share a shard, and need several log entries."""
-    client.put_many({f"due/{{a}}{number}": "" for number in range(3 * limits.EXPIRE_MAX)}, ttl=DAY_S)
+    client.put_many({f"due/{{a}}{number}": "" for number in range(3 * rules.EXPIRE_MAX)}, ttl=DAY_S)
     client.put_many({f"later/{number}": "" for number in range(40)}, ttl=2 * DAY_S)
     client.put("forever", "")
     kvnode_server.advance_time(DAY_S)

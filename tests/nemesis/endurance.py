@@ -72,14 +72,12 @@ SETTINGS = {
     "metrics.listen": "127.0.0.1:0",
     "faults.enabled": True,
 }
-LIMITS = {
-    "CLIENT_SESSIONS_PER_SHARD_MAX": 64,
-    "TRANSACTION_OUTCOMES_PER_SHARD_MAX": 512,
-    "SEQUENCED_WRITES_PER_SHARD_MAX": 512,
-}
-"""Lower values for kvnode/limits.py. With the real limits, these tables would take hours to fill."""
+RULES = {"CLIENT_SESSIONS_PER_SHARD_MAX": 64, "TRANSACTION_OUTCOMES_PER_SHARD_MAX": 512}
+LIMITS = {"SEQUENCED_WRITES_PER_SHARD_MAX": 512}
+"""Lower values for `kvnode.rules` and `kvnode.limits`. The real ones would take hours to reach."""
 LAUNCHER = (
-    f"import runpy, kvnode.limits; vars(kvnode.limits).update({LIMITS}); "
+    "import runpy; from kvnode import limits, rules; "
+    f"vars(rules).update({RULES}); vars(limits).update({LIMITS}); "
     "runpy.run_module('kvnode', run_name='__main__')"
 )
 FIXED_LABELS = (

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 import pytest
 
-from kvnode import limits
+from kvnode import limits, rules
 
-from .endurance import LIMITS
+from .endurance import LIMITS, RULES
 from .growth import MIB, Sample, failures, table, trends
 
 
@@ -66,3 +66,4 @@ def test_run_without_a_long_lived_process_fails() -> None:
 def test_lowered_limits_exist_in_the_server() -> None:
     """After a limit is renamed, the endurance run would otherwise set a name that nothing reads."""
     assert all(getattr(limits, name) > value for name, value in LIMITS.items())
+    assert all(getattr(rules, name) > value for name, value in RULES.items())

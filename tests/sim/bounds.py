@@ -1,7 +1,7 @@
 """Shrinks the server's limits, so that a short run reaches states that normally take days or many clients.
 
-FoundationDB calls this buggify. Every limit of `kvnode.limits` is either in `SMALL` or in `EXEMPT`. All nodes
-of a run get the same limits, because replicas must agree on what they evict.
+FoundationDB calls this buggify. Every constant of `kvnode.limits` and `kvnode.rules` is in `SMALL` or in
+`EXEMPT`. All nodes of a run get the same limits, because replicas must agree on what they evict.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from kvclient._async import subscription
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.api import kv_service
 from kvnode.etcd import encoding, validation
 from kvnode.etcd import watch as etcd_watch
 from kvnode.etcd import watcher as etcd_watcher
 from kvnode.runtime import flusher
 from kvnode.shard import client_sessions
-from kvnode.shard.keyspace import change_index, evaluate, view
+from kvnode.shard.keyspace import change_index
 from kvnode.watch import scan, watcher
 
 KIB = 1024
@@ -46,11 +46,11 @@ class Bound(NamedTuple):
 Bounds = tuple[Bound, ...]
 
 SMALL: Bounds = (
-    Bound("TRANSACTION_OUTCOMES_PER_SHARD_MAX", (4, 32), stream=SHARED),
-    Bound("TRANSACTIONS_PREPARED_PER_SHARD_MAX", (2, 4), stream=SHARED),
+    Bound("TRANSACTION_OUTCOMES_PER_SHARD_MAX", (4, 32), rules, stream=SHARED),
+    Bound("TRANSACTIONS_PREPARED_PER_SHARD_MAX", (2, 4), rules, stream=SHARED),
     Bound("TRANSACTION_WAITING_EVENTUAL_MAX", (1, 4), stream=SHARED),
-    Bound("CLIENT_SESSIONS_PER_SHARD_MAX", (6, 12), stream=SHARED),
-    Bound("CLIENT_RESULTS_PER_SESSION_MAX", (2, 8), stream=SHARED),
+    Bound("CLIENT_SESSIONS_PER_SHARD_MAX", (6, 12), rules, stream=SHARED),
+    Bound("CLIENT_RESULTS_PER_SESSION_MAX", (2, 8), rules, stream=SHARED),
     Bound("IDLE", (1000 << 16, 5000 << 16), client_sessions, stream=SHARED),
     Bound("PROPOSALS_PER_SHARD_MAX", (4, 16), stream=SHARED),
     Bound("PROPOSED_SIZE_BYTES_MAX", (16 * 1024, 64 * 1024), stream=SHARED),
@@ -63,17 +63,17 @@ SMALL: Bounds = (
     Bound("CREDIT", (4 * 1024, 32 * 1024), subscription, stream=SHARED),
     Bound("EXAMINED_PER_BATCH_MAX", (1, 8), watcher, stream=SHARED),
     Bound("EXAMINED_PER_BATCH_MAX", (2, 8), scan, stream=SHARED),
-    Bound("EXPIRE_MAX", (2, 4), stream=SHARED),
+    Bound("EXPIRE_MAX", (2, 4), rules, stream=SHARED),
     Bound("FORWARDS_PER_PEER_MAX", (1, 4), stream=SHARED),
     Bound("RELAY_MESSAGE_SIZE_BYTES", (1, 512), stream=SHARED),
     Bound("STARTS_PER_ITERATION", (1, 2), kv_service, stream=SHARED),
-    Bound("TRANSACTION_RESULTS_SIZE_BYTES_MAX", (8 * KIB,), stream="results"),
+    Bound("TRANSACTION_RESULTS_SIZE_BYTES_MAX", (8 * KIB,), rules, stream="results"),
     Bound("TRANSACTION_RESPONSE_SIZE_BYTES_MAX", (14 * KIB,), stream="results"),
-    Bound("KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX", (8 * KIB,), stream="results"),
-    Bound("CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX", (16 * KIB,), stream="results"),
-    Bound("CLIENT_RESULTS_SIZE_BYTES_MAX", (16 * KIB, 24 * KIB), stream="results"),
-    Bound("TRANSACTIONS_PREPARED_SIZE_BYTES_MAX", (2 * KIB, 16 * KIB)),
-    Bound("TRANSACTION_RANGES_PER_SHARD_MAX", (2, 4)),
+    Bound("KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX", (8 * KIB,), rules, stream="results"),
+    Bound("CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX", (16 * KIB,), rules, stream="results"),
+    Bound("CLIENT_RESULTS_SIZE_BYTES_MAX", (16 * KIB, 24 * KIB), rules, stream="results"),
+    Bound("TRANSACTIONS_PREPARED_SIZE_BYTES_MAX", (2 * KIB, 16 * KIB), rules),
+    Bound("TRANSACTION_RANGES_PER_SHARD_MAX", (2, 4), rules),
     Bound("TRANSACTION_WAITING_EVENTUAL_SIZE_BYTES_MAX", (64, 512)),
     Bound("RESERVATIONS_PER_KEY_MAX", (1, 2)),
     Bound("PARKED_MAX", (2, 8)),
@@ -88,11 +88,11 @@ SMALL: Bounds = (
     Bound("SNAPSHOTS_SENT_AT_ONCE_MAX", (1,)),
     Bound("PAUSE_SIZE_BYTES_MIN", (0, 128 * KIB), flusher),
     # The workloads' transactions read their ranges in one page.
-    Bound("STEP_WORK_MAX", (64, 256)),
-    Bound("ENTRY_WORK_MAX", (400,)),
-    Bound("APPLY_WORK_MAX", (1, 50)),
+    Bound("STEP_WORK_MAX", (64, 256), rules),
+    Bound("ENTRY_WORK_MAX", (400,), rules),
+    Bound("APPLY_WORK_MAX", (1, 50), rules),
     Bound("REQUESTS_WORK_MAX", (1, 20, 200)),
-    Bound("SUPERSEDED_WRITES_PER_SHARD_MAX", (2, 16)),
+    Bound("SUPERSEDED_WRITES_PER_SHARD_MAX", (2, 16), rules),
     Bound("SEQUENCED_WRITES_PER_SHARD_MAX", (4, 32)),
     Bound("EVENTS_KEPT", (4, 16)),
     Bound("GC_TOMBSTONES_MAX", (3, 16)),
@@ -107,7 +107,7 @@ SMALL: Bounds = (
     Bound("RENEWALS_PER_CALLER_MAX", (500, 1_000)),
     Bound("LEASES_PAGE_MAX", (1, 3)),
     Bound("KEYSPACE_RESPONSES_SIZE_BYTES_MAX", (1024 * KIB,)),
-    Bound("KEYSPACE_FURTHER_RANGES_SIZE_BYTES_MAX", (512 * KIB,)),
+    Bound("KEYSPACE_FURTHER_RANGES_SIZE_BYTES_MAX", (512 * KIB,), rules),
     Bound("KEYSPACE_INDEXES_SIZE_BYTES_MAX", (0, 2 * KIB), stream="index"),
 )
 """The limits of which a run shrinks a random subset."""
@@ -136,6 +136,8 @@ EXEMPT: dict[str, tuple[str, ...]] = {
         "KEYSPACE_REQUEST_SIZE_BYTES_MAX",
         "KEYSPACE_REQUEST_PARTS_MAX",
         "KEYSPACE_LEASE_TTL_S_MAX",
+        "KEYSPACE_REQUEST_SIZE_BYTES_CEILING",
+        "KEYSPACE_LEASE_TTL_S_MIN",
     ),
     "It is a default or a weight, and not a limit.": (
         "RANGE_LIMIT_DEFAULT",
@@ -145,6 +147,23 @@ EXEMPT: dict[str, tuple[str, ...]] = {
         "RELAY_CALL_OVERHEAD_BYTES",
         "RENEW_CALL_WEIGHT",
         "RENEW_KEY_WEIGHT",
+        "WRITE_COST",
+        "LINK_COST",
+        "LINK_SIZE_SHIFT",
+        "READ_SIZE_SHIFT",
+        "COPY_SIZE_SHIFT",
+        "DELETE_PAGE_SIZE_BYTES",
+        "DELETE_ROW_SIZE_BYTES",
+        "RESULT_OVERHEAD_BYTES",
+        "KEYSPACE_REQUEST_SIZE_BYTES_DEFAULT",
+        "KEYSPACE_RANGE_COST",
+        "KEYSPACE_OPERATION_COST",
+        "KEYSPACE_ITEM_OVERHEAD_BYTES",
+        "HISTORY_AGE_MS_DEFAULT",
+        "HISTORY_REVISIONS_DEFAULT",
+        "HISTORY_SIZE_BYTES_MAX_DEFAULT",
+        "HISTORY_ROW_OVERHEAD_BYTES",
+        "HISTORY_CHANGE_OVERHEAD_BYTES",
     ),
     "It restricts the configuration, which the seed chooses.": ("SHARDS_MAX", "NODES_MAX", "NODE_NAME"),
     "It belongs to a part that is not simulated.": (
@@ -163,7 +182,10 @@ EXEMPT: dict[str, tuple[str, ...]] = {
     "It is read once, and `SMALL` has the derived `IDLE`.": ("CLIENT_SESSION_IDLE_MS_MAX",),
     "The clock faults exceed it already.": ("CLOCK_SKEW_MS_MAX",),
     "The checker compares a lease's list with all its keys.": ("KEYSPACE_LEASE_KEYS_LISTED_MAX",),
-    "It matters only to keyspaces, and `SMALL_FOR_KEYSPACES` sets it.": ("KEYSPACE_DELETE_WORK_MAX",),
+    "It matters only to keyspaces, and `SMALL_FOR_KEYSPACES` sets it.": (
+        "KEYSPACE_DELETE_WORK_MAX",
+        "KEYSPACE_SLICE_COST",
+    ),
     COMPILED: (
         "RANGE_RESPONSE_SIZE_BYTES_MAX",
         "BATCH_RESPONSE_SIZE_BYTES_MAX",
@@ -181,13 +203,25 @@ EXEMPT: dict[str, tuple[str, ...]] = {
         "SEQUENCE_ENTRIES_IN_FLIGHT_MAX",
         "WATCH_PAGE_SIZE_BYTES_MAX",
         "LEASES_PER_SHARD_MAX",
+        "SEQUENCE_NUMBER_REACHABLE_MAX",
+        "SEQUENCE_SCAN_WORK_MAX",
+        "SEQUENCE_SEARCH_WORK_MAX",
+        "DELETES_WITHOUT_SPACE",
+        "SMALL_RESPONSE_SIZE_BYTES",
+        "CACHED_VALUE_SIZE_BYTES_MAX",
+        "READ_LOCKS_LISTED_MAX",
+        "OVERDUE_MS",
+        "LEASE_PREFIX_SEEKS_MAX",
+        "LEASE_LOCKS_SEARCHED_MAX",
+        "KEYSPACE_ENDPOINTS_MAX",
+        "KEYSPACE_DELETION_SIZE_BYTES_MAX",
+        "KEYSPACE_DELETION_WITHOUT_SPACE_BYTES",
     ),
 }
 """The limits that no run shrinks, by the reason."""
 
 SMALL_FOR_KEYSPACES: Bounds = (
-    Bound("SLICE_COST", (1, 3), view),
-    Bound("SLICE_COST", (1, 2, 5), evaluate),
+    Bound("KEYSPACE_SLICE_COST", (1, 2, 3, 5), rules),
     Bound("SLICE_SIZE_BYTES", (1, 200), encoding),
     Bound("EXAMINED_PER_BATCH_MAX", (1, 4, 2_000), etcd_watcher),
     Bound("FRAGMENT_SIZE_BYTES", (100, 1_000), etcd_watch),
@@ -195,11 +229,11 @@ SMALL_FOR_KEYSPACES: Bounds = (
     Bound("HISTORY_SIZE_BYTES_MIN", (1,), validation),
     Bound("WATCH_PAGE_EVENTS_MAX", (1, 3, 100)),
     Bound("GC_TOMBSTONES_MAX", (3, 1_000)),
-    Bound("ENTRY_WORK_MAX", (400, 120_000)),
+    Bound("ENTRY_WORK_MAX", (400, 120_000), rules),
     # The response is stored for retries, so it must fit the reserve of the simulator's small disks.
-    Bound("KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX", (8 * KIB,)),
-    Bound("EXPIRE_MAX", (1, 2, 3, 256)),
-    Bound("KEYSPACE_DELETE_WORK_MAX", (4, 12, 20_000)),
+    Bound("KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX", (8 * KIB,), rules),
+    Bound("EXPIRE_MAX", (1, 2, 3, 256), rules),
+    Bound("KEYSPACE_DELETE_WORK_MAX", (4, 12, 20_000), rules),
     Bound("SEGMENT_CHANGES_MAX", (1, 5, 4_096), change_index),
 )
 """The limits that every run with a keyspace sets."""

@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvapi.v1 import election_pb2, kv_pb2, replication_pb2
 from kvcommon.hashing import shard_of
+from kvnode import rules
 from kvnode.codec.messages import AppendResponse, ShardAppend
-from kvnode.limits import CLOCK_SKEW_MS_MAX
 from kvnode.protocol.eventual.write import Write
 from kvnode.protocol.raft.role import Role
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from .world import World
 
 
-SKEW: Hlc = CLOCK_SKEW_MS_MAX << 16
+SKEW: Hlc = rules.CLOCK_SKEW_MS_MAX << 16
 """A timestamp that is further ahead than this is clamped."""
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.leases.lessor import RenewalBatch
 from kvnode.routing.operation import Operation
 from kvnode.runtime.shard_gc import StepWaiter
@@ -62,9 +62,9 @@ def state_machine_tables(replica: Replica) -> Iterator[Queue]:
     """Yield the bounded tables of a replica's state machine."""
     machine = replica.machine
     transactions = replica.machine.transactions
-    yield "prepared transactions", len(transactions.prepared), limits.TRANSACTIONS_PREPARED_PER_SHARD_MAX
-    yield "ended transactions", len(transactions.ended), limits.TRANSACTION_OUTCOMES_PER_SHARD_MAX
-    yield "client sessions", len(machine.clients), limits.CLIENT_SESSIONS_PER_SHARD_MAX
+    yield "prepared transactions", len(transactions.prepared), rules.TRANSACTIONS_PREPARED_PER_SHARD_MAX
+    yield "ended transactions", len(transactions.ended), rules.TRANSACTION_OUTCOMES_PER_SHARD_MAX
+    yield "client sessions", len(machine.clients), rules.CLIENT_SESSIONS_PER_SHARD_MAX
     # The leader checks the limit before it proposes an entry, so the entries in flight may exceed it.
     in_flight = limits.SEQUENCE_ENTRIES_IN_FLIGHT_MAX * limits.SEQUENCE_ENTRY_WRITES_MAX
     yield (
@@ -72,7 +72,7 @@ def state_machine_tables(replica: Replica) -> Iterator[Queue]:
         len(machine.blocked_writes),
         limits.TRANSACTION_WAITING_EVENTUAL_MAX + in_flight,
     )
-    yield "superseded writes", len(machine.superseded), limits.SUPERSEDED_WRITES_PER_SHARD_MAX
+    yield "superseded writes", len(machine.superseded), rules.SUPERSEDED_WRITES_PER_SHARD_MAX
     yield "sequenced eventual writes", len(machine.recent_eventual), limits.SEQUENCED_WRITES_PER_SHARD_MAX
 
 

@@ -4,25 +4,26 @@ from __future__ import annotations
 
 import re
 
-from kvnode import limits
+from kvnode import limits, rules
 from tests.sim.bounds import COMPILED, EXEMPT, SMALL, SMALL_RESULTS, choose_bounds, small_bounds
 from tests.sim.compiled import PACKAGES
 from tools.compiled import ROOT
 
-SOURCE = (ROOT / "kvnode/limits.py").read_text()
-SHRUNK = [bound.name for bound in SMALL if bound.module is limits]
+FILES = ("kvnode/limits.py", "kvnode/rules.py")
+SOURCE = "".join((ROOT / name).read_text() for name in FILES)
+SHRUNK = [bound.name for bound in SMALL if bound.module in (limits, rules)]
 
 
 def fixed_in_compiled_code() -> set[str]:
     """Return the `Final` limits that a module of the compiled simulator uses."""
-    modules = [module for module in PACKAGES["."] if module != "kvnode/limits.py"]
+    modules = [module for module in PACKAGES["."] if module not in FILES]
     words = {word for module in modules for word in re.findall(r"\w+", (ROOT / module).read_text())}
     return words.intersection(re.findall(r"^(\w+): Final", SOURCE, re.MULTILINE))
 
 
 def test_every_limit_is_either_shrunk_or_exempt_for_a_reason() -> None:
     exempt = [name for names in EXEMPT.values() for name in names]
-    assert sorted(SHRUNK + exempt) == sorted(name for name in vars(limits) if name.isupper())
+    assert sorted(SHRUNK + exempt) == sorted(name for name in vars(limits) | vars(rules) if name.isupper())
 
 
 def test_no_shrunk_limit_is_fixed_in_compiled_code() -> None:

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from kvapi.v1 import kv_pb2
 from kvcommon.lease_ids import OWNER_MAX
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.codec.messages import (
     BatchRequest,
     DeletePrefixRequest,
@@ -143,7 +143,7 @@ def check_range(request: RangeRequest, shards: int) -> None:
     check_range_limits(request)
     _check_order(request.start, request.end)
     check_shard(request.shard or 0, shards)
-    if len(request.page_token) > limits.KEY_SIZE_BYTES_MAX:
+    if len(request.page_token) > rules.KEY_SIZE_BYTES_MAX:
         raise InvalidRequest(
             "page_token", "not a valid page token; pass the next_page_token of the previous page"
         )
@@ -213,9 +213,9 @@ def check_watch(request: kv_pb2.WatchRequest, shards: int) -> None:
 
 def _check_lengths(prefix: bytes, start: bytes, end: bytes) -> None:
     for name, bound in (("prefix", prefix), ("start", start), ("end", end)):
-        if len(bound) > limits.KEY_SIZE_BYTES_MAX + 1:
+        if len(bound) > rules.KEY_SIZE_BYTES_MAX + 1:
             raise InvalidRequest(
-                name, f"has {len(bound)} bytes, but a key has at most {limits.KEY_SIZE_BYTES_MAX}"
+                name, f"has {len(bound)} bytes, but a key has at most {rules.KEY_SIZE_BYTES_MAX}"
             )
 
 
@@ -258,9 +258,9 @@ def move_text_field(request: Any, name: str) -> None:
 def check_key(key: bytes) -> None:
     """Check that a key is neither empty nor too long."""
     if not key:
-        raise InvalidRequest("key", f"must not be empty; a key has 1 to {limits.KEY_SIZE_BYTES_MAX} bytes")
-    if len(key) > limits.KEY_SIZE_BYTES_MAX:
-        raise InvalidRequest("key", f"has {len(key)} bytes, but the limit is {limits.KEY_SIZE_BYTES_MAX}")
+        raise InvalidRequest("key", f"must not be empty; a key has 1 to {rules.KEY_SIZE_BYTES_MAX} bytes")
+    if len(key) > rules.KEY_SIZE_BYTES_MAX:
+        raise InvalidRequest("key", f"has {len(key)} bytes, but the limit is {rules.KEY_SIZE_BYTES_MAX}")
 
 
 def check_value(value: bytes) -> None:

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from kvapi.v1 import election_pb2, members_pb2, replication_pb2
 from kvcommon.addresses import InvalidAddress, host_and_port
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.api.validation import kv, lease, txn
 from kvnode.codec.messages import (
     AppendRequest,
@@ -302,11 +302,11 @@ class PeerValidator:
         _check_outcome(request.transaction, request.committed_at)
         kv.check_request_id(request.request)
         size = len(request.response)
-        if size > limits.CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX:
+        if size > rules.CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX:
             raise InvalidRequest(
                 "response",
                 f"has {size} bytes, but the limit for a stored response is "
-                f"{limits.CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX}",
+                f"{rules.CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX}",
             )
 
     def _resolve(self, request: ResolveRequest) -> None:

@@ -20,7 +20,7 @@ from operator import attrgetter
 from typing import Final
 
 from kvapi.v1 import replication_pb2
-from kvnode import limits
+from kvnode import rules
 from kvnode.protocol.eventual.watermarks import EVERYTHING, Watermarks
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write, decode_write
 from kvnode.types import Change, Hlc, Index, NodeName, Origin, Seconds, Shard
@@ -453,7 +453,7 @@ class PendingWrites:
                 room_bytes -= growth_bytes
                 size += write.size_bytes
                 if chosen and (
-                    len(chosen) >= writes_max or size > size_bytes_max or work > limits.STEP_WORK_MAX
+                    len(chosen) >= writes_max or size > size_bytes_max or work > rules.STEP_WORK_MAX
                 ):
                     return chosen
                 work += 0 if work_of is None else work_of(write)

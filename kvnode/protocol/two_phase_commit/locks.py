@@ -25,6 +25,7 @@ from operator import or_, xor
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from kvcommon.keyspaces import KEY_PREFIX
+from kvnode import rules
 from kvnode.invariant import invariant
 from kvnode.protocol.two_phase_commit.sorted_masks import SortedMasks
 from kvnode.types import Txn, Value
@@ -35,8 +36,6 @@ WORK_COUNTED_MIN: Final = 16
 """An operation with less work is not counted, because the request that causes it costs far more."""
 UNSORTED_LOCKS_MAX: Final = 32
 """This many locks stay unsorted until a check needs their order, which small transactions rarely do."""
-READ_KEYS_MAX: Final = 128
-"""The shared key locks that a write of a range waits for at a time."""
 HOLDERS_PER_UNIT: Final = 4
 _MASKS_PER_UNIT: Final = 8
 
@@ -319,12 +318,13 @@ class LockIndex(Generic[Holder]):
     def read_keys_within(self, interval: Interval) -> list[bytes]:
         """Return one key of each shared lock that overlaps the interval. The key need not exist.
 
-        Only the first `READ_KEYS_MAX` key locks are included. The caller asks again once they are free.
+        Only the first `rules.READ_LOCKS_LISTED_MAX` key locks are included. The caller asks again once they
+        are free.
         """
         self._sort()
         keys: list[bytes] = []
         for key in self._sorted.reads.keys_within(interval.start, interval.end):
-            if len(keys) == READ_KEYS_MAX:
+            if len(keys) == rules.READ_LOCKS_LISTED_MAX:
                 break
             if key in self._readers:
                 keys.append(key)

@@ -8,9 +8,9 @@ from typing import Final, Protocol
 
 from kvapi.v1 import kv_pb2
 from kvcommon.key_text import quote_key
-from kvcommon.keyspaces import REQUEST_SIZE_BYTES_CEILING, prefix_of
+from kvcommon.keyspaces import prefix_of
 from kvcommon.lease_ids import MIGRATED_OWNER, OWNER_MAX
-from kvnode import limits
+from kvnode import rules
 from kvnode.codec.messages import (
     EtcdHeaderResponse,
     EtcdKeyValue,
@@ -28,7 +28,7 @@ from kvnode.codec.messages import (
 )
 from kvnode.errors import KeyspaceError, Overloaded, PermissionDenied
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
-from kvnode.shard.budget import SMALL_RESPONSE_SIZE_BYTES, Budget, SpaceAllowance, WorkMeter, write_cost
+from kvnode.shard.budget import Budget, SpaceAllowance, WorkMeter, write_cost
 from kvnode.shard.evaluate import Write, check_lease_keys, written_keys
 from kvnode.shard.expiry import REVOKED, Expiry
 from kvnode.shard.keyspace.evaluate import Evaluation
@@ -41,14 +41,8 @@ from kvnode.shard.transaction_table import TransactionTable
 from kvnode.shard.version import Version, row_of
 from kvnode.types import Hlc, Index, Term
 
-LEASE_TTL_S_MIN: Final = 2
-"""etcd's minimum. It is shorter than an election, but lease time pauses while a shard has no leader."""
 DELETE_EVENT: Final = 1
 """The value of `EtcdEvent.EventType.DELETE`."""
-_DELETION_SIZE_BYTES_MAX: Final = 2 * REQUEST_SIZE_BYTES_CEILING
-"""A snapshot never splits a row, so that of a deletion must not exceed the largest row of the history."""
-_DELETION_WITHOUT_SPACE_BYTES: Final = 64 * 1024
-"""A full store accepts a deletion's row of this size. Any single range fits, and so do 128 usual keys."""
 
 
 class Machine(Protocol):
@@ -113,7 +107,7 @@ def verify_rows(machine: Machine, request: KeyspaceRequest) -> None:
         for kv in request.copy.keys + [event.kv for event in request.copy.events if event.kv is not None]:
             machine.version(keyspace.prefix + kv.key)
     elif request.lease_revoke is not None:
-        budget = Budget(machine.meter, limits.KEYSPACE_DELETE_WORK_MAX)
+        budget = Budget(machine.meter, rules.KEYSPACE_DELETE_WORK_MAX)
         lease = machine.expiry.names.by_name.get(lease_name(keyspace, request.lease_revoke.ID), 0)
         for key in machine.expiry.keys_of(lease):
             if budget.left < 0:
@@ -201,16 +195,16 @@ class KeyspaceEntry:
         response_bytes = evaluation.size_bytes
         row_bytes = len(deletion.encode()) + len(evaluation.response.encode())
         if (
-            response_bytes > limits.KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX  # A session could not store it.
-            or row_bytes > _DELETION_SIZE_BYTES_MAX
+            response_bytes > rules.KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX  # A session could not store it.
+            or row_bytes > rules.KEYSPACE_DELETION_SIZE_BYTES_MAX
         ):
             raise KeyspaceError(
                 f"the ranges and results of the transaction have {row_bytes} bytes, which is too large to "
                 "keep during a large delete; nothing was written. Split the transaction",
                 kind="too_much_work",
             )
-        space_bytes = response_bytes if response_bytes > SMALL_RESPONSE_SIZE_BYTES else 0
-        if row_bytes > _DELETION_WITHOUT_SPACE_BYTES:
+        space_bytes = response_bytes if response_bytes > rules.SMALL_RESPONSE_SIZE_BYTES else 0
+        if row_bytes > rules.KEYSPACE_DELETION_WITHOUT_SPACE_BYTES:
             # Each flush writes the row before it frees the previous copy. If that failed, no step could
             # follow, and the store would stay full (invariant 31).
             space_bytes += 2 * row_bytes
@@ -234,11 +228,11 @@ class KeyspaceEntry:
                 f"lease {grant.ID} of keyspace {request.keyspace} already exists; use another id, or 0",
                 kind="lease_exists",
             )
-        if len(expiry.leases.active) >= limits.LEASES_PER_SHARD_MAX:
+        if len(expiry.leases.active) >= rules.LEASES_PER_SHARD_MAX:
             raise Overloaded(
-                f"{limits.LEASES_PER_SHARD_MAX} leases are active in the shard, which is the maximum"
+                f"{rules.LEASES_PER_SHARD_MAX} leases are active in the shard, which is the maximum"
             )
-        ttl_s = min(max(grant.TTL, LEASE_TTL_S_MIN), limits.KEYSPACE_LEASE_TTL_S_MAX)
+        ttl_s = min(max(grant.TTL, rules.KEYSPACE_LEASE_TTL_S_MIN), rules.KEYSPACE_LEASE_TTL_S_MAX)
         owner = MIGRATED_OWNER if request.importing else request.owner & OWNER_MAX
         lease = lease or lease_id(machine.generation, self._index, request.shard, owner)
         expiry.grant_named(lease, name, ttl_s * 1000)
@@ -267,7 +261,7 @@ class KeyspaceEntry:
             )
             raise KeyspaceError(f"keyspace {name} {what}", kind="exists")
         start, end = bounds_of(prefix_of(name), b"", b"\0")
-        budget = Budget(machine.meter, limits.STEP_WORK_MAX)
+        budget = Budget(machine.meter, rules.STEP_WORK_MAX)
         for key, version in machine.scan(start, end):
             if version.value is not None:
                 raise KeyspaceError(
@@ -290,7 +284,9 @@ class KeyspaceEntry:
             node = request.announce.node
             others = [endpoint for endpoint in info.endpoints if endpoint.node != node]
             # Member names are never reused, so the entries of removed members would otherwise pile up.
-            kept = others[1 - 2 * limits.NODES_MAX :] + ([request.announce] if request.announce.url else [])
+            kept = others[1 - rules.KEYSPACE_ENDPOINTS_MAX :] + (
+                [request.announce] if request.announce.url else []
+            )
             info.endpoints = sorted(kept, key=_node_of)
         else:
             info.state = DROPPING
@@ -300,7 +296,7 @@ class KeyspaceEntry:
         keyspace = self._machine.keyspaces.by_name.get(command.keyspace)
         if keyspace is None:
             return
-        count_max = min(command.limit, limits.STEP_WORK_MAX)
+        count_max = min(command.limit, rules.STEP_WORK_MAX)
         if keyspace.info.state != DROPPING or keyspace.has_expendable(self._now, True):
             keyspace.collect(self._now, count_max, command.is_urgent)
         elif self._drop_keys(keyspace, count_max) and self._drop_leases(keyspace, count_max):
@@ -318,7 +314,7 @@ class KeyspaceEntry:
         start = max(info.dropped_up_to, keyspace.prefix + b"\0")
         info.dropped_up_to = keyspace.end
         deletes: list[Write] = []
-        budget = Budget(machine.meter, limits.STEP_WORK_MAX)
+        budget = Budget(machine.meter, rules.STEP_WORK_MAX)
         for count, (key, version) in enumerate(machine.scan(start, keyspace.end)):
             is_full = count == count_max or (count > 0 and budget.left < 0)
             if is_full or machine.transactions.locks.is_locked(key):
@@ -380,7 +376,7 @@ class KeyspaceEntry:
         """Refuse events that exceed the work budget. A small event may copy a large old value."""
         if len(changed) < 2:  # A single event cannot be split, so it must always pass.
             return
-        budget = Budget(self._machine.meter, limits.ENTRY_WORK_MAX)
+        budget = Budget(self._machine.meter, rules.ENTRY_WORK_MAX)
         for kv in changed:
             key = keyspace.prefix + kv.key
             budget.reserve(write_cost(key, len(kv.value), self._machine.version(key)))

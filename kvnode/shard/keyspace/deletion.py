@@ -14,9 +14,8 @@ Invariant 36: a deletion in steps is one atomic change.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final
 
-from kvnode import limits
+from kvnode import rules
 from kvnode.codec.messages import (
     EtcdDeleteRangeRequest,
     EtcdDeleteRangeResponse,
@@ -31,20 +30,17 @@ from kvnode.codec.messages import (
     KeyspaceResponse,
 )
 from kvnode.invariant import invariant
-from kvnode.shard.budget import DELETES_WITHOUT_SPACE, Budget, SpaceAllowance, delete_space, write_cost
+from kvnode.shard.budget import Budget, SpaceAllowance, delete_space, write_cost
 from kvnode.shard.expiry import Expiry
 from kvnode.shard.keyspace.history import Keyspace, history_space
 from kvnode.shard.keyspace.requests import Footprint, operations_of
 from kvnode.shard.keyspace.view import Item, Rows
 from kvnode.shard.version import Version
 
-RANGE_COST: Final = 5
-"""Starting the scan of a range takes about as long as reading this many rows."""
-
 
 def next_step(rows: Rows, expiry: Expiry, space: SpaceAllowance, deletion: KeyspaceDeletion) -> list[Item]:
     """Return the keys that the next step deletes, and advance the deletion past them."""
-    budget = Budget(rows.meter, limits.KEYSPACE_DELETE_WORK_MAX)
+    budget = Budget(rows.meter, rules.KEYSPACE_DELETE_WORK_MAX)
     found: dict[bytes, Version] = {}
     history_bytes = 0
     is_first = True
@@ -56,7 +52,7 @@ def next_step(rows: Rows, expiry: Expiry, space: SpaceAllowance, deletion: Keysp
             if is_live:
                 history_bytes += history_space(key, version)
             space_bytes = delete_space(key, len(found) > count_before and not deletion.lease)
-            has_space = len(found) < DELETES_WITHOUT_SPACE or space.fits(space_bytes + history_bytes)
+            has_space = len(found) < rules.DELETES_WITHOUT_SPACE or space.fits(space_bytes + history_bytes)
             if (budget.left < 0 and not is_first) or not has_space:
                 current.start = key
                 return list(found.items())
@@ -68,7 +64,7 @@ def next_step(rows: Rows, expiry: Expiry, space: SpaceAllowance, deletion: Keysp
                 current.deleted += 1
         current.start = current.end
         deletion.finished_ranges += 1
-        rows.meter.total += RANGE_COST
+        rows.meter.total += rules.KEYSPACE_RANGE_COST
     return list(found.items())
 
 
@@ -81,7 +77,7 @@ def verify_next_step(rows: Rows, expiry: Expiry, deletion: KeyspaceDeletion) -> 
 def ranges_of_next_step(deletion: KeyspaceDeletion) -> list[KeyspaceDeletedRange]:
     """Return the ranges that the next step can reach."""
     first = deletion.finished_ranges
-    return deletion.ranges[first : first + 1 + limits.KEYSPACE_DELETE_WORK_MAX // RANGE_COST]
+    return deletion.ranges[first : first + 1 + rules.KEYSPACE_DELETE_WORK_MAX // rules.KEYSPACE_RANGE_COST]
 
 
 def _rows_of(rows: Rows, expiry: Expiry, lease: int, left: KeyspaceDeletedRange) -> Iterator[Item]:

@@ -22,7 +22,7 @@ from functools import partial
 from typing import Any, Final
 
 from kvcommon.key_text import quote_key
-from kvnode import limits
+from kvnode import rules
 from kvnode.codec.messages import (
     EtcdCompare,
     EtcdDeleteRangeRequest,
@@ -44,21 +44,14 @@ from kvnode.codec.messages import (
 )
 from kvnode.codec.protobuf import UNLIMITED
 from kvnode.errors import KeyspaceError
-from kvnode.shard.budget import (
-    DELETES_WITHOUT_SPACE,
-    Budget,
-    copy_cost,
-    delete_space,
-    too_much_work,
-    write_cost,
-)
+from kvnode.shard.budget import Budget, copy_cost, delete_space, too_much_work, write_cost
 from kvnode.shard.evaluate import Write
 from kvnode.shard.expiry import Expiry
 from kvnode.shard.keyspace.deletion import executed_deletes, outer_header
 from kvnode.shard.keyspace.history import Keyspace, history_space
 from kvnode.shard.keyspace.leases import check_migrated_lease, usable_lease
 from kvnode.shard.keyspace.requests import NO_END, KeyRanges, bounds_of
-from kvnode.shard.keyspace.view import SLICE_COST, Item, Overlay, Rows, View, live
+from kvnode.shard.keyspace.view import Item, Overlay, Rows, View, live
 from kvnode.shard.row_layout import RowSet
 from kvnode.shard.version import Version
 
@@ -83,10 +76,6 @@ DESCEND: Final = 2
 HASH_SEED: Final = 1
 """The hash of an empty keyspace. It is not 0, which clients take for a missing field."""
 COUNTS_CACHED_MAX: Final = 256
-ITEM_OVERHEAD_BYTES: Final = 32
-"""The size that a returned key counts for in addition to its key and value."""
-_OPERATION_COST: Final = 5
-"""Starting a scan and building a response takes about as long as reading this many rows."""
 
 Slices = Iterator[None]
 
@@ -121,7 +110,7 @@ class Evaluation:
         self.deferred: list[KeyspaceDeletedRange] = []
         """The ranges of the deletes that are not in `writes`. Their results are empty."""
         self._deferred_keys: KeyRanges | None = None
-        self._budget = Budget(rows.meter, limits.ENTRY_WORK_MAX if is_applying else SLICE_COST)
+        self._budget = Budget(rows.meter, rules.ENTRY_WORK_MAX if is_applying else rules.KEYSPACE_SLICE_COST)
         """The work of the entry, or for a read, that of the current slice."""
         self._selected: list[tuple[EtcdRequestOp, EtcdResponseOp]] = []
         self.pauses_before_scans = False
@@ -226,14 +215,14 @@ class Evaluation:
                 self._delete(operation.request_delete_range, result.response_delete_range)
             header.revision = self.revision + (1 if self.writes else 0)
             largest_bytes = max(largest_bytes, self.size_bytes - bytes_before)
-            if self.size_bytes - largest_bytes > limits.KEYSPACE_FURTHER_RANGES_SIZE_BYTES_MAX:
+            if self.size_bytes - largest_bytes > rules.KEYSPACE_FURTHER_RANGES_SIZE_BYTES_MAX:
                 raise KeyspaceError(
                     "the results of the transaction, apart from the largest, exceed "
-                    f"{limits.KEYSPACE_FURTHER_RANGES_SIZE_BYTES_MAX} bytes; nothing was written. Read the "
+                    f"{rules.KEYSPACE_FURTHER_RANGES_SIZE_BYTES_MAX} bytes; nothing was written. Read the "
                     "ranges in separate requests at one revision",
                     kind="too_much_work",
                 )
-            self._rows.meter.total += _OPERATION_COST
+            self._rows.meter.total += rules.KEYSPACE_OPERATION_COST
             if self._budget.left < 0:
                 yield from self._on_budget_spent()
 
@@ -273,7 +262,7 @@ class Evaluation:
         if put.lease:
             lease = usable_lease(self._expiry, keyspace, put.lease, self._request)
             lookups = check_migrated_lease(self._expiry, lease, self._request)
-            self._rows.meter.total += lookups * _OPERATION_COST
+            self._rows.meter.total += lookups * rules.KEYSPACE_OPERATION_COST
 
     def _put(self, put: EtcdPutRequest, response: EtcdPutResponse) -> None:
         keyspace = self._keyspace
@@ -330,7 +319,7 @@ class Evaluation:
 
     def _keys_to_delete(self, delete: EtcdDeleteRangeRequest) -> list[Item] | None:
         """Return the keys of the range, or None if their work, space or response exceeds the entry."""
-        work_max = min(limits.KEYSPACE_DELETE_WORK_MAX - self._delete_work, self._budget.left // 2)
+        work_max = min(rules.KEYSPACE_DELETE_WORK_MAX - self._delete_work, self._budget.left // 2)
         budget = Budget(self._rows.meter, work_max)
         view = self._view(delete.key, delete.range_end, 0)
         items: list[Item] = []
@@ -344,9 +333,9 @@ class Evaluation:
                 self._seen_space_bytes += tombstone_bytes + history_space(key, old)
                 items.append((key, old))
                 if delete.prev_kv:
-                    size_bytes += ITEM_OVERHEAD_BYTES + len(key) + len(old.value or b"")
+                    size_bytes += rules.KEYSPACE_ITEM_OVERHEAD_BYTES + len(key) + len(old.value or b"")
                 count = self._deletes + len(items)
-                if count > DELETES_WITHOUT_SPACE and not self._rows.space.fits(space_bytes):
+                if count > rules.DELETES_WITHOUT_SPACE and not self._rows.space.fits(space_bytes):
                     if delete.prev_kv:  # The steps would have no room for the history that supplies them.
                         raise KeyspaceError(
                             f"the store is too full to return more than {count - 1} deleted keys; nothing "
@@ -473,7 +462,7 @@ class Evaluation:
         if self._is_applying:
             raise KeyspaceError(too_much_work(), kind="too_much_work")
         yield None
-        self._budget = Budget(self._rows.meter, SLICE_COST)
+        self._budget = Budget(self._rows.meter, rules.KEYSPACE_SLICE_COST)
 
     def _returned(self, key: bytes, version: Version, keys_only: bool) -> EtcdKeyValue:
         kv = self._keyspace.key_value(key, version, keys_only)
@@ -485,7 +474,7 @@ class Evaluation:
 
 def size_of(kv: EtcdKeyValue) -> int:
     """Return the bytes that a key counts for in the limits of a response."""
-    return ITEM_OVERHEAD_BYTES + len(kv.key) + len(kv.value)
+    return rules.KEYSPACE_ITEM_OVERHEAD_BYTES + len(kv.key) + len(kv.value)
 
 
 def _has_filter(request: EtcdRangeRequest) -> bool:

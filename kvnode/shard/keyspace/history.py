@@ -18,7 +18,7 @@ import xxhash
 from librt.strings import BytesWriter, read_i64_be, write_i64_be
 
 from kvcommon.keyspaces import KEY_PREFIX, prefix_of
-from kvnode import limits
+from kvnode import rules
 from kvnode.codec.messages import (
     EtcdKeyValue,
     KeyspaceDeletion,
@@ -41,12 +41,6 @@ FOLLOWING: Final = 2
 DROPPING: Final = 3
 """The values of `KeyspaceState`."""
 
-AGE_MS_DEFAULT: Final = 15 * 60 * 1000
-"""Kubernetes compacts to between five and ten minutes, and expects at least that much history."""
-REVISIONS_DEFAULT: Final = 10_000
-SIZE_BYTES_MAX_DEFAULT: Final = 256 * 1024 * 1024
-ROW_OVERHEAD_BYTES: Final = 24
-"""The approximate space that the store needs for a row in addition to its key and value."""
 COLLECT_BATCH_SIZE_BYTES: Final = 256 * 1024
 """The approximate size of a batch of small changes."""
 COLLECT_BATCHES_MAX: Final = 16
@@ -54,8 +48,6 @@ REVISIONS_PER_MS_MAX: Final = 100
 """No keyspace sustains this rate. A restore relies on that to skip the revisions of the lost cluster."""
 REVISIONS_EPOCH_MS: Final = 1_767_225_600_000
 """The start of 2026. Counted from there, revisions keep to lua-cjson's 14 digits until September 2057."""
-_CHANGE_OVERHEAD_BYTES: Final = 160
-"""The approximate size of a change without its key and its values."""
 _FIELDS_SIZE: Final = 24
 """A change starts with three 64-bit integers: its time, the size of its key, and the size of its new row."""
 
@@ -119,7 +111,7 @@ def _encode_change(time: Hlc, key: bytes, row: bytes, old: Version | None) -> by
 
 def history_space(key: bytes, old: Version) -> int:
     """Return the space that the history needs for the version that a change replaces."""
-    return len(key) + len(old.value or b"") + _CHANGE_OVERHEAD_BYTES
+    return len(key) + len(old.value or b"") + rules.HISTORY_CHANGE_OVERHEAD_BYTES
 
 
 def revision_bound(info: KeyspaceInfo, now_ms: int) -> int:
@@ -146,7 +138,9 @@ class Keyspace:
         self.end = self.prefix[:-1] + b"~"
         """The first native key after the keyspace."""
         self.retention = KeyspaceRetention(
-            age_ms=AGE_MS_DEFAULT, revisions=REVISIONS_DEFAULT, size_bytes_max=SIZE_BYTES_MAX_DEFAULT
+            age_ms=rules.HISTORY_AGE_MS_DEFAULT,
+            revisions=rules.HISTORY_REVISIONS_DEFAULT,
+            size_bytes_max=rules.HISTORY_SIZE_BYTES_MAX_DEFAULT,
         )
         self.retain(info.retention or self.retention)
         # A migration cannot ask etcd for its limits, and must not make them stricter.
@@ -195,7 +189,7 @@ class Keyspace:
     def write_response_size_bytes_max(self) -> int:
         """The size of the keys and values that a write may return. The largest value fits."""
         raised_bytes = max(0, self.request_limits.request_size_bytes_max - DEFAULTS.request_size_bytes_max)
-        return limits.KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX + raised_bytes
+        return rules.KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX + raised_bytes
 
     # ---- reading -------------------------------------------------------------------------------------------
 
@@ -327,7 +321,9 @@ class Keyspace:
         info.compacted = info.revision + 1
         for ordinal in range(self._ordinal):
             key = self.change_key(info.revision, ordinal)
-            info.history_size_bytes -= len(key) + len(self._table.get(key) or b"") + ROW_OVERHEAD_BYTES
+            info.history_size_bytes -= (
+                len(key) + len(self._table.get(key) or b"") + rules.HISTORY_ROW_OVERHEAD_BYTES
+            )
             self._table.delete(key)
 
     def store(
@@ -337,7 +333,7 @@ class Keyspace:
         change_key = self.change_key(revision, ordinal)
         change = _encode_change(time, key, row, old)
         self._table.put(change_key, change)
-        self.info.history_size_bytes += len(change_key) + len(change) + ROW_OVERHEAD_BYTES
+        self.info.history_size_bytes += len(change_key) + len(change) + rules.HISTORY_ROW_OVERHEAD_BYTES
         self.index.add(key, revision, ordinal, old is not None, not is_tombstone(row))
 
     def count_write(self, key: bytes, value: bytes | None, old: Version | None) -> None:
@@ -401,7 +397,7 @@ class Keyspace:
         info = self.info
         last = self._last_expendable(is_urgent)
         lookups = 2 * count_max
-        budget = Budget(self._meter, limits.STEP_WORK_MAX)
+        budget = Budget(self._meter, rules.STEP_WORK_MAX)
         while lookups and count_max and info.oldest_revision <= last and budget.left > 0:
             lookups -= 1
             change = self.change(info.oldest_revision, info.oldest_ordinal)
@@ -415,7 +411,7 @@ class Keyspace:
                 return
             key = self.change_key(info.oldest_revision, info.oldest_ordinal)
             self._table.delete(key)
-            freed = len(key) + change.size_bytes + ROW_OVERHEAD_BYTES
+            freed = len(key) + change.size_bytes + rules.HISTORY_ROW_OVERHEAD_BYTES
             info.history_size_bytes = max(0, info.history_size_bytes - freed)
             info.compacted = max(info.compacted, info.oldest_revision + 1)
             info.oldest_ordinal += 1

@@ -7,7 +7,7 @@ A keyspace's lease is therefore a native lease with a name, which is the keyspac
 from __future__ import annotations
 
 from kvcommon.lease_ids import MIGRATED_OWNER, OWNER_SHIFT
-from kvnode import limits
+from kvnode import rules
 from kvnode.codec.messages import KeyspaceRequest
 from kvnode.errors import KeyspaceError, PermissionDenied
 from kvnode.shard.evaluate import check_lease_keys
@@ -47,7 +47,7 @@ def leases_of(expiry: Expiry, keyspace: Keyspace) -> list[int]:
 
 def suspend_lease(expiry: Expiry, lease: int) -> None:
     """Keep a following keyspace's lease until the promotion. An expiry would delete keys that etcd has."""
-    expiry.leases.renew(lease, expiry.lease_time_ms + limits.KEYSPACE_LEASE_TTL_S_MAX * 1000)
+    expiry.leases.renew(lease, expiry.lease_time_ms + rules.KEYSPACE_LEASE_TTL_S_MAX * 1000)
 
 
 def find_lease(expiry: Expiry, keyspace: Keyspace, etcd_id: int, request: KeyspaceRequest) -> int:

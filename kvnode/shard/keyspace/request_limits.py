@@ -9,16 +9,19 @@ from __future__ import annotations
 from typing import Final
 
 from kvcommon import keyspaces
+from kvnode import rules
 from kvnode.codec.messages import EtcdTxnRequest, KeyspaceLimits, KeyspaceRequest
 from kvnode.errors import KeyspaceError
 from kvnode.shard.keyspace.kinds import is_logged
 from kvnode.shard.keyspace.requests import operations_of
 
-DEFAULTS: Final = KeyspaceLimits(txn_operations_max=128, request_size_bytes_max=1536 * 1024)
+DEFAULTS: Final = KeyspaceLimits(
+    txn_operations_max=128, request_size_bytes_max=rules.KEYSPACE_REQUEST_SIZE_BYTES_DEFAULT
+)
 """etcd's defaults."""
 CEILINGS: Final = KeyspaceLimits(
     txn_operations_max=keyspaces.TXN_OPERATIONS_CEILING,
-    request_size_bytes_max=keyspaces.REQUEST_SIZE_BYTES_CEILING,
+    request_size_bytes_max=rules.KEYSPACE_REQUEST_SIZE_BYTES_CEILING,
 )
 _ALL_OPERATIONS_MIN: Final = 4_096
 """A transaction may have this many operations in all its branches, or two full branches if that is more."""

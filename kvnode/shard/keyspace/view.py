@@ -15,7 +15,7 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Final, Protocol
 
-from kvnode import limits
+from kvnode import rules
 from kvnode.errors import Corrupt
 from kvnode.shard.budget import Budget, SpaceAllowance, WorkMeter, copy_cost
 from kvnode.shard.keyspace.change_index import ChangedKey
@@ -23,8 +23,6 @@ from kvnode.shard.keyspace.history import Keyspace
 from kvnode.shard.row_layout import RowSet, counted_rows, data_span
 from kvnode.shard.version import Version
 
-SLICE_COST = 1_000
-"""The work of one slice. It takes about two milliseconds."""
 KEYS_COUNTED_PER_ROW: Final = 6
 """Counting this many keys takes about as long as reading one row."""
 _PASSED_KEYS_MIN: Final = 64
@@ -95,9 +93,16 @@ class View:
 
     def next_rows(self, count_max: int, is_counting: bool) -> RowSet:
         """Return the stored rows of the next call of `count`, or of the calls of `read` in one slice."""
-        rows: RowSet = [data_span(self.next, self.end, min(count_max, 2 * SLICE_COST), 2 * SLICE_COST)]
+        rows: RowSet = [
+            data_span(
+                self.next,
+                self.end,
+                min(count_max, 2 * rules.KEYSPACE_SLICE_COST),
+                2 * rules.KEYSPACE_SLICE_COST,
+            )
+        ]
         if is_counting:
-            rows = counted_rows(self.next, self.end, SLICE_COST * KEYS_COUNTED_PER_ROW)
+            rows = counted_rows(self.next, self.end, rules.KEYSPACE_SLICE_COST * KEYS_COUNTED_PER_ROW)
         keyspace = self._keyspace
         info = keyspace.info
         if self._seen == info.revision:
@@ -105,9 +110,11 @@ class View:
         backfill = keyspace.index.backfill_for(self._seen + 1, info.compacted, info.revision)
         if backfill is not None or self._seen + 1 < keyspace.index.first_revision:
             first = self._seen + 1 if backfill is None else backfill.revision
-            rows.append(keyspace.history_span(first, SLICE_COST + limits.APPLY_WORK_MAX))
+            rows.append(keyspace.history_span(first, rules.KEYSPACE_SLICE_COST + rules.APPLY_WORK_MAX))
         elif not is_counting:
-            earlier = self._earlier_before(self._slice_end(count_max))[: min(count_max, SLICE_COST)]
+            earlier = self._earlier_before(self._slice_end(count_max))[
+                : min(count_max, rules.KEYSPACE_SLICE_COST)
+            ]
             rows.extend([keyspace.change_key(changed.revision, changed.ordinal) for _, changed in earlier])
         return rows
 
@@ -134,7 +141,7 @@ class View:
         end = self._slice_end(count_max)
         until = end
         newer = 0
-        budget = Budget(self._rows.meter, SLICE_COST)
+        budget = Budget(self._rows.meter, rules.KEYSPACE_SLICE_COST)
         for key, version in self._rows.scan(self.next, end):
             if len(items) + max(0, newer - _PASSED_KEYS_MIN) >= count_max:
                 until = key
@@ -165,7 +172,7 @@ class View:
 
     def _read_earlier(self, items: list[Item], until: bytes, count_max: int) -> bytes:
         """Add the changed keys below `until` from the history. Return the key below which all were added."""
-        budget = Budget(self._rows.meter, SLICE_COST)
+        budget = Budget(self._rows.meter, rules.KEYSPACE_SLICE_COST)
         for number, (key, changed) in enumerate(self._earlier_before(until)):
             if number and (number == count_max or budget.left <= 0):
                 return key
@@ -180,8 +187,8 @@ class View:
         """Pass the next keys without reading their values, and return their number."""
         if self.is_done or not self._catch_up():
             return 0
-        end = self._slice_end(SLICE_COST * KEYS_COUNTED_PER_ROW)
-        count, rest = self._rows.count(self.next, end, SLICE_COST * KEYS_COUNTED_PER_ROW)
+        end = self._slice_end(rules.KEYSPACE_SLICE_COST * KEYS_COUNTED_PER_ROW)
+        count, rest = self._rows.count(self.next, end, rules.KEYSPACE_SLICE_COST * KEYS_COUNTED_PER_ROW)
         until = end if rest is None else rest
         self._rows.meter.total += 1 + count // KEYS_COUNTED_PER_ROW
         for key in self._replaced_before(until):
@@ -198,7 +205,9 @@ class View:
         if not self._needs_index:
             return self.end
         keys_max = max(count_max, _PASSED_KEYS_MIN)
-        return self._keyspace.index.slice_end(self._seen, self.next, self.end, keys_max, SLICE_COST)
+        return self._keyspace.index.slice_end(
+            self._seen, self.next, self.end, keys_max, rules.KEYSPACE_SLICE_COST
+        )
 
     def _earlier_before(self, until: bytes) -> list[tuple[bytes, ChangedKey]]:
         """Return the keys below `until` whose versions must be found through the index, in order."""
@@ -222,11 +231,11 @@ class View:
             raise keyspace.compacted_error(self._revision)
         last = current
         if not self._is_applying:
-            if not keyspace.index_back_to(self._seen + 1, SLICE_COST):
+            if not keyspace.index_back_to(self._seen + 1, rules.KEYSPACE_SLICE_COST):
                 return False
             last = min(current, keyspace.index.first_revision - 1)
         # Each call must read more than was written since the last one, or the view would never catch up.
-        budget = Budget(self._rows.meter, SLICE_COST + limits.APPLY_WORK_MAX)
+        budget = Budget(self._rows.meter, rules.KEYSPACE_SLICE_COST + rules.APPLY_WORK_MAX)
         while self._seen < last and budget.left > 0:
             change = keyspace.change(self._seen + 1, self._ordinal)
             if change is None:

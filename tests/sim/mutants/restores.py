@@ -80,6 +80,6 @@ MUTANTS = (
         "sequence-ignores-imported-keys",
         "A sequential put takes its number from the revision alone, so it sorts before imported keys.",
         ("import",),
-        (Change("kvnode.shard.sequences", "if number <= REACHABLE_NUMBER_MAX:", "if False:"),),
+        (Change("kvnode.shard.sequences", "if number <= rules.SEQUENCE_NUMBER_REACHABLE_MAX:", "if False:"),),
     ),
 )

@@ -16,7 +16,7 @@ import grpc
 
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvcommon.hashing import shard_of
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.concurrency.contention_queue import RESERVATION_TTL
 from kvnode.errors import (
     Conflict,
@@ -107,7 +107,7 @@ class _User:
             await self.call(kv_pb2.DeleteRequest(key=key, previous=True, request=self.new_id()))
             self._world.counts["large pops"] += 1
 
-        for _ in range(limits.CLIENT_RESULTS_SIZE_BYTES_MAX // POP_SIZE_BYTES + 1):
+        for _ in range(rules.CLIENT_RESULTS_SIZE_BYTES_MAX // POP_SIZE_BYTES + 1):
             await pop(self.key(shard, b"job %d" % next(self._numbers)))
 
 
@@ -306,7 +306,8 @@ class HostileTenant:
             "RANGE_LIMIT_MAX": lambda count: kv_pb2.RangeRequest(prefix=b"attacker/", limit=count),
         }
         (name,) = self._rng.choices(list(builders), (4, 0.5, 4, 0.5, 2))
-        answer = await attacker.attempt(builders[name](getattr(limits, name) + excess))
+        limit = getattr(rules if hasattr(rules, name) else limits, name)
+        answer = await attacker.attempt(builders[name](limit + excess))
         self._world.counts["requests at a limit"] += 1
         if isinstance(answer, InvalidRequest) if not excess else not isinstance(answer, KvnodeError):
             self._world.violate(EXACT_LIMITS, f"{name} + {excess}: {str(answer)[:200]}")

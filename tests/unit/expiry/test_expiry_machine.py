@@ -9,7 +9,7 @@ import pytest
 
 from kvapi.v1.backup_peer_pb2 import CommittedTransaction
 from kvapi.v1.replication_pb2 import Command
-from kvnode import limits
+from kvnode import rules
 from kvnode.backup.shard_snapshot import ShardSnapshot
 from kvnode.errors import InvalidRequest, LeaseEnded
 from kvnode.shard.expiry import LOOKAHEAD_MS
@@ -178,7 +178,7 @@ def test_expiry_is_deterministic_across_restarts_and_leader_lookahead(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This is invariant 13, with more keys due than one entry can expire. No expiry rows may remain."""
-    monkeypatch.setattr(limits, "EXPIRE_MAX", 2)
+    monkeypatch.setattr(rules, "EXPIRE_MAX", 2)
     rng = random.Random(seed)
     leader = Shard()
     other = Shard()

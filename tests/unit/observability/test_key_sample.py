@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.observability.activity import READ, covering_prefix
 from kvnode.observability.key_sample import WINDOW_S, Event, KeySample
 
@@ -81,7 +81,7 @@ def test_full_sample_of_the_longest_keys_takes_less_than_6_mib() -> None:
         for second in range(2 * WINDOW_S):
             sample.begin_second(second)
             feed(sample, [bytes(1 << 20)])
-            feed(sample, map(bytes, [limits.KEY_SIZE_BYTES_MAX] * limits.ACTIVITY_EVENTS_PER_SECOND_MAX))
+            feed(sample, map(bytes, [rules.KEY_SIZE_BYTES_MAX] * limits.ACTIVITY_EVENTS_PER_SECOND_MAX))
         size_bytes, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

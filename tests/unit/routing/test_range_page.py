@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvapi.v1 import kv_pb2, replication_pb2
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.codec.messages import KeyValue, RangeRequest, RangeResponse
 from kvnode.errors import CorruptRow
 from kvnode.protocol.eventual.write import Ttl
@@ -148,7 +148,7 @@ def expected_page(
         keys = [key for key in keys if (key >= token if request.reverse else key <= token)]
     items: list[KeyValue] = []
     for scanned, key in enumerate(keys):
-        if len(items) == request.limit or scanned == limits.STEP_WORK_MAX:
+        if len(items) == request.limit or scanned == rules.STEP_WORK_MAX:
             return items, keys[scanned - 1]
         if (row := rows[key]) is not None:
             item = KeyValue.decode(row.encode())
@@ -231,7 +231,7 @@ def test_pages_and_counts_match_the_model(seed: int, is_lmdb: bool) -> None:
             for step in range(100):
                 patch.undo()  # The limit would also split the garbage collection.
                 change(rng, shards, is_eventual=step >= 70)
-                patch.setattr(limits, "STEP_WORK_MAX", rng.choice([3, 1000]))
+                patch.setattr(rules, "STEP_WORK_MAX", rng.choice([3, 1000]))
                 patch.setattr(range_page, "COUNT_STEP_KEYS", rng.choice([1, 10, 30, 1000]))
                 start = rng.choice([b"", rng.choice(KEYS)])
                 end = rng.choice([None, rng.choice(KEYS)])
@@ -255,15 +255,15 @@ def test_page_fits_the_message_limit_of_grpc_clients(text: bool, eighths: int) -
     shard = ModelledShard(0, MemoryStore())
     shard.write(b"a", b"x" * (limits.VALUE_SIZE_BYTES_MAX * eighths // 8))
     for letter in (b"b", b"c", b"d"):
-        shard.write(letter * limits.KEY_SIZE_BYTES_MAX, b"x" * limits.VALUE_SIZE_BYTES_MAX)
+        shard.write(letter * rules.KEY_SIZE_BYTES_MAX, b"x" * limits.VALUE_SIZE_BYTES_MAX)
     page = read_page(RangeRequest(text=text), b"", None, [shard.replica], [])
     assert len(page.encoded_items) < 4 * 1024 * 1024
 
 
 def test_long_keys_count_as_several_rows_of_the_scan_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "STEP_WORK_MAX", 50)
+    monkeypatch.setattr(rules, "STEP_WORK_MAX", 50)
     shard = ModelledShard(0, MemoryStore())
-    keys = [letter * limits.KEY_SIZE_BYTES_MAX for letter in (b"a", b"b", b"c")]
+    keys = [letter * rules.KEY_SIZE_BYTES_MAX for letter in (b"a", b"b", b"c")]
     for key in keys:
         shard.write(key, b"")
     page = read_page(RangeRequest(), b"", None, [shard.replica], [])

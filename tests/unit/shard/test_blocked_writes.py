@@ -8,7 +8,7 @@ import pytest
 
 from kvapi.v1 import kv_pb2
 from kvcommon.keyspaces import KEY_PREFIX
-from kvnode import limits
+from kvnode import rules
 from kvnode.protocol.eventual.write import Write, write_of
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.shard.apply_result import Sequenced
@@ -146,7 +146,7 @@ def test_blocked_writes_are_released_per_key() -> None:
 
 def test_blocked_write_timestamp_is_clamped_at_resolution_time() -> None:
     """The limit is the leader's time when the write takes effect, plus the maximum clock skew."""
-    skew = limits.CLOCK_SKEW_MS_MAX << 16
+    skew = rules.CLOCK_SKEW_MS_MAX << 16
     machine = locked()
     machine.sequence(eventual(1, hlc=NOW * 2))
     machine.decide(ONE, commit=False, hlc=NOW + 7)

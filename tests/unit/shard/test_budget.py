@@ -8,9 +8,8 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import keyspaces_pb2, kv_pb2, replication_pb2
-from kvnode import limits
+from kvnode import rules
 from kvnode.errors import InvalidRequest, KeyspaceError, OutcomeUnknown
-from kvnode.shard.budget import DELETES_WITHOUT_SPACE
 from kvnode.shard.client_sessions import TxnResult
 from kvnode.shard.evaluate import can_never_match
 from kvnode.shard.growth import COMMANDS
@@ -33,9 +32,9 @@ def m(monkeypatch: pytest.MonkeyPatch) -> KeyspaceMachine:
     machine.change(lease_grant={"ID": 1, "TTL": 2})
     for key in KEYS:
         machine.set(key, VALUE, lease=1)
-    monkeypatch.setattr(limits, "ENTRY_WORK_MAX", WORK_MAX)
-    monkeypatch.setattr(limits, "STEP_WORK_MAX", WORK_MAX // 2)
-    monkeypatch.setattr(limits, "KEYSPACE_DELETE_WORK_MAX", WORK_MAX // 2)
+    monkeypatch.setattr(rules, "ENTRY_WORK_MAX", WORK_MAX)
+    monkeypatch.setattr(rules, "STEP_WORK_MAX", WORK_MAX // 2)
+    monkeypatch.setattr(rules, "KEYSPACE_DELETE_WORK_MAX", WORK_MAX // 2)
     return machine
 
 
@@ -96,7 +95,7 @@ def test_expensive_etcd_transaction_is_refused(m: KeyspaceMachine, operations: l
 def test_read_only_transaction_cannot_multiply_a_large_range(
     m: KeyspaceMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "KEYSPACE_FURTHER_RANGES_SIZE_BYTES_MAX", 2 * len(VALUE))
+    monkeypatch.setattr(rules, "KEYSPACE_FURTHER_RANGES_SIZE_BYTES_MAX", 2 * len(VALUE))
     list(m.begin_read(txn={"success": [range_op(key=KEYS[0]), range_op(**ALL)]}).run())
     with pytest.raises(KeyspaceError, match="apart from the largest"):
         list(m.begin_read(txn={"success": [range_op(**ALL)] * 2}).run())
@@ -137,7 +136,7 @@ def test_locked_keys_do_not_keep_other_keys_from_expiring(monkeypatch: pytest.Mo
     for key, ttl_ms in (*((key, 100) for key in NATIVE_KEYS), (b"other tenant", 200)):
         m.do(Command(put=replication_pb2.PutCommand(key=key, value=b"v", ttl_ms=ttl_ms)))
     m.prepare(txn(1), part(put(PREFIX + b"unrelated")))
-    monkeypatch.setattr(limits, "STEP_WORK_MAX", 12)
+    monkeypatch.setattr(rules, "STEP_WORK_MAX", 12)
     resume_at = b""
     for _ in range(3):
         expire = replication_pb2.ExpireCommand(resume_at=resume_at)
@@ -151,7 +150,7 @@ def test_large_lease_with_a_locked_key_does_not_block_other_leases(monkeypatch: 
         m.change(lease_grant={"ID": lease, "TTL": 2})
         m.change(txn={"success": [put_op(key, lease=lease) for key in keys]})
     m.prepare(txn(1), part(get(NATIVE_KEYS[-1])))
-    monkeypatch.setattr(limits, "STEP_WORK_MAX", 12)
+    monkeypatch.setattr(rules, "STEP_WORK_MAX", 12)
     m.expire(10_000)
     assert (m.value(PREFIX + b"lock"), m.keys) == (None, len(KEYS))
 
@@ -209,8 +208,8 @@ def test_delete_with_prev_kv_is_refused_if_its_tombstones_do_not_fit() -> None:
     refused = m.do(in_keyspace(m, 1, delete_range={**ALL, "prev_kv": True}))
     assert isinstance(refused, KeyspaceError)
     assert "too full" in refused.message
-    m.do(in_keyspace(m, 1, delete_range={"key": KEYS[0], "range_end": KEYS[DELETES_WITHOUT_SPACE]}))
-    assert m.read(**ALL).count == len(KEYS) - DELETES_WITHOUT_SPACE
+    m.do(in_keyspace(m, 1, delete_range={"key": KEYS[0], "range_end": KEYS[rules.DELETES_WITHOUT_SPACE]}))
+    assert m.read(**ALL).count == len(KEYS) - rules.DELETES_WITHOUT_SPACE
 
 
 def pop(m: KeyspaceMachine, number: int, space_allowance: int = 0) -> object:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import replication_pb2
-from kvnode import limits
+from kvnode import rules
 from kvnode.codec import messages
 from kvnode.errors import InvalidRequest, SessionExpired
 from kvnode.protocol.two_phase_commit.messages import COMMITTED, id_of
@@ -74,7 +74,7 @@ def test_result_is_not_returned_for_other_keys() -> None:
 def test_flood_evicts_and_rejects_only_its_own_user(
     limit: str, value: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, limit, value)
+    monkeypatch.setattr(rules, limit, value)
     m = Machine()
     first = write(m, request_id(VICTIM))
     for session in range(20):
@@ -88,7 +88,7 @@ def test_flood_evicts_and_rejects_only_its_own_user(
 def test_evicted_request_is_not_new_after_its_client_has_written_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(limits, "CLIENT_SESSIONS_PER_SHARD_MAX", 1)
+    monkeypatch.setattr(rules, "CLIENT_SESSIONS_PER_SHARD_MAX", 1)
     m = Machine()
     executed = request_id(VICTIM)
     write(m, executed)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from kvapi.v1 import kv_pb2
-from kvnode import limits
+from kvnode import rules
 from kvnode.errors import CompareFailed, InvalidRequest, Overloaded, SessionExpired
 from kvnode.shard.client_sessions import IDLE, SKEW, TxnResult, WriteResult
 from kvnode.shard.transaction_table import Locked, Vote
@@ -111,7 +111,7 @@ def test_transaction_rejected_for_result_size_executes_on_retry(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The rejected attempt changes nothing and does not use up its request id."""
-    monkeypatch.setattr(limits, "TRANSACTION_RESULTS_SIZE_BYTES_MAX", 60)
+    monkeypatch.setattr(rules, "TRANSACTION_RESULTS_SIZE_BYTES_MAX", 60)
     machine = Machine()
     machine.put(b"large", bytes(90))
     txn_part = part(put(), get(b"large"))
@@ -138,7 +138,7 @@ def test_retry_of_acknowledged_request_is_rejected() -> None:
 
 def test_request_evicted_from_full_dedup_window_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     """A full window evicts its oldest eighth, and at least one result."""
-    monkeypatch.setattr(limits, "CLIENT_RESULTS_PER_SESSION_MAX", 16)
+    monkeypatch.setattr(rules, "CLIENT_RESULTS_PER_SESSION_MAX", 16)
     machine = Machine()
     for sequence in range(1, 18):
         write(machine, request(A, sequence))
@@ -159,7 +159,7 @@ def test_session_limit_evicts_longest_idle_session_and_rejects_its_retries(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The evicted client can continue with a new request that uses the clock from the error."""
-    monkeypatch.setattr(limits, "CLIENT_SESSIONS_PER_SHARD_MAX", 2)
+    monkeypatch.setattr(rules, "CLIENT_SESSIONS_PER_SHARD_MAX", 2)
     machine = Machine()
     write(machine, request(A, 1, started=NOW), hlc=NOW)
     write(machine, request(B, 1, started=NOW + 1), hlc=NOW + 1)
@@ -176,7 +176,7 @@ def test_recreated_session_rejects_requests_from_before_eviction(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A newer request recreates the session. Retries of older requests must still not execute again."""
-    monkeypatch.setattr(limits, "CLIENT_SESSIONS_PER_SHARD_MAX", 1)
+    monkeypatch.setattr(rules, "CLIENT_SESSIONS_PER_SHARD_MAX", 1)
     machine = Machine()
     write(machine, request(A, 1, started=NOW), hlc=NOW)
     write(machine, request(B, 1, started=NOW + 1), hlc=NOW + 1)
@@ -218,7 +218,7 @@ def test_expired_session_stays_expired_when_leader_clock_goes_back() -> None:
 
 def test_total_result_size_limit_evicts_longest_idle_session(monkeypatch: pytest.MonkeyPatch) -> None:
     """The most recently active client keeps its results."""
-    monkeypatch.setattr(limits, "CLIENT_RESULTS_SIZE_BYTES_MAX", 1_000)
+    monkeypatch.setattr(rules, "CLIENT_RESULTS_SIZE_BYTES_MAX", 1_000)
     machine = Machine()
     machine.put(b"large", bytes(400))
     read = part(put(), get(b"large"))
@@ -233,7 +233,7 @@ def test_total_result_size_limit_evicts_longest_idle_session(monkeypatch: pytest
 
 def test_per_session_size_limit_evicts_oldest_result_of_that_session(monkeypatch: pytest.MonkeyPatch) -> None:
     """Other sessions keep their results."""
-    monkeypatch.setattr(limits, "CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX", 1_200)
+    monkeypatch.setattr(rules, "CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX", 1_200)
     machine = Machine()
     machine.put(b"large", bytes(400))
     read = part(put(), get(b"large"))

@@ -9,10 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode import limits
+from kvnode import rules
 from kvnode.errors import CompareFailed, SessionExpired
 from kvnode.shard import client_sessions
-from kvnode.shard.client_sessions import RESULT_OVERHEAD_BYTES
 from tests.support.state_machine import Command, Machine, RequestId, get, part, put, replication_pb2, request
 
 BEGIN = 1_000
@@ -20,8 +19,8 @@ IDLE = 15
 SKEW = 5
 SESSIONS_MAX = 2
 RESULTS_MAX = 3
-SIZE_MAX = 5 * RESULT_OVERHEAD_BYTES
-RESULT_SIZE_BYTES = RESULT_OVERHEAD_BYTES + 40
+SIZE_MAX = 5 * rules.RESULT_OVERHEAD_BYTES
+RESULT_SIZE_BYTES = rules.RESULT_OVERHEAD_BYTES + 40
 """Upper bound on the size of one result."""
 SESSIONS = tuple(bytes([number]) * 16 for number in range(3))
 
@@ -166,10 +165,10 @@ def test_retried_requests_execute_at_most_once(steps: list[Step]) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(client_sessions, "IDLE", IDLE)
         patch.setattr(client_sessions, "SKEW", SKEW)
-        patch.setattr(limits, "CLIENT_SESSIONS_PER_SHARD_MAX", SESSIONS_MAX)
-        patch.setattr(limits, "CLIENT_RESULTS_PER_SESSION_MAX", RESULTS_MAX)
-        patch.setattr(limits, "CLIENT_RESULTS_SIZE_BYTES_MAX", SIZE_MAX)
-        patch.setattr(limits, "CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX", SIZE_MAX // 2)
+        patch.setattr(rules, "CLIENT_SESSIONS_PER_SHARD_MAX", SESSIONS_MAX)
+        patch.setattr(rules, "CLIENT_RESULTS_PER_SESSION_MAX", RESULTS_MAX)
+        patch.setattr(rules, "CLIENT_RESULTS_SIZE_BYTES_MAX", SIZE_MAX)
+        patch.setattr(rules, "CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX", SIZE_MAX // 2)
         live = Machine()
         other = Machine()
         clients = Clients()

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvapi.v1 import kv_pb2
-from kvnode import limits
+from kvnode import rules
 from kvnode.errors import InvalidRequest
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.shard.evaluate import ReadSet, locks_of, prefix_interval
@@ -164,7 +164,7 @@ def test_range_in_transaction_returns_one_page(machine: Machine) -> None:
 def test_range_stops_at_scan_limit_among_tombstones(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "STEP_WORK_MAX", 2)
+    monkeypatch.setattr(rules, "STEP_WORK_MAX", 2)
     for number in range(4):
         (machine.put if number == 3 else machine.delete)(b"r%d" % number)
     (result,) = results_of(machine, [ranged(b"r")], 0)
@@ -174,7 +174,7 @@ def test_range_stops_at_scan_limit_among_tombstones(
 def test_results_over_size_limit_are_rejected(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     """The limit applies to the sum over all operations."""
     machine.put(b"large", bytes(300))
-    monkeypatch.setattr(limits, "TRANSACTION_RESULTS_SIZE_BYTES_MAX", 700)
+    monkeypatch.setattr(rules, "TRANSACTION_RESULTS_SIZE_BYTES_MAX", 700)
     assert len(results_of(machine, [get(b"large")] * 2, 0)) == 2
     with pytest.raises(InvalidRequest) as refused:
         results_of(machine, [get(b"large")] * 3, 0)
@@ -282,8 +282,8 @@ def test_ranges_of_a_part_share_one_budget(monkeypatch: pytest.MonkeyPatch) -> N
     machine = Machine()
     for number in range(4):
         machine.put(b"r%d" % number)
-    monkeypatch.setattr(limits, "STEP_WORK_MAX", 3)
-    monkeypatch.setattr(limits, "ENTRY_WORK_MAX", 6)
+    monkeypatch.setattr(rules, "STEP_WORK_MAX", 3)
+    monkeypatch.setattr(rules, "ENTRY_WORK_MAX", 6)
     (result,) = results_of(machine, [ranged(b"r")], 0)
     assert (result.range.count, result.range.next_page_token) == (3, b"r2")
     with pytest.raises(InvalidRequest, match="too much work"):

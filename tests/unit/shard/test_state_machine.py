@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvapi.v1 import kv_pb2
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.errors import CompareFailed
 from kvnode.invariant import InvariantViolated
 from kvnode.shard.apply_result import Sequenced
@@ -19,7 +19,7 @@ from kvnode.types import Entry, Origin
 from tests.support.state_machine import NOW, Command, Machine, eventual
 
 B = Origin("b", 1)
-SKEW = limits.CLOCK_SKEW_MS_MAX << 16
+SKEW = rules.CLOCK_SKEW_MS_MAX << 16
 
 
 def test_put_counts_versions_since_key_creation() -> None:
@@ -232,7 +232,7 @@ def test_oldest_tombstones_respects_count_and_index_limits() -> None:
 
 def test_full_superseded_ring_evicts_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
     """The in-memory ring and the stored rows keep the same records."""
-    monkeypatch.setattr(limits, "SUPERSEDED_WRITES_PER_SHARD_MAX", 3)
+    monkeypatch.setattr(rules, "SUPERSEDED_WRITES_PER_SHARD_MAX", 3)
     machine = Machine()
     machine.put()
     for sequence in range(1, 6):

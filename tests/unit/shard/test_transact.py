@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvapi.v1 import kv_pb2
-from kvnode import limits
+from kvnode import rules
 from kvnode.errors import InvalidRequest
 from kvnode.shard.client_sessions import TxnResult
 from kvnode.shard.transaction_table import Locked
@@ -80,7 +80,7 @@ def test_transaction_that_reads_too_much_changes_nothing(monkeypatch: pytest.Mon
     """The whole transaction is rejected, but its entry still counts as applied."""
     machine = Machine()
     machine.put(b"large", bytes(100))
-    monkeypatch.setattr(limits, "TRANSACTION_RESULTS_SIZE_BYTES_MAX", 50)
+    monkeypatch.setattr(rules, "TRANSACTION_RESULTS_SIZE_BYTES_MAX", 50)
     assert isinstance(machine.transact(part(put(), get(b"large"))), InvalidRequest)
     assert (machine.value(), machine.applied) == (None, 2)
 
@@ -88,7 +88,7 @@ def test_transaction_that_reads_too_much_changes_nothing(monkeypatch: pytest.Mon
 def test_result_size_limit_ignores_branch_not_taken(monkeypatch: pytest.MonkeyPatch) -> None:
     machine = Machine()
     machine.put(b"large", bytes(100))
-    monkeypatch.setattr(limits, "TRANSACTION_RESULTS_SIZE_BYTES_MAX", 50)
+    monkeypatch.setattr(rules, "TRANSACTION_RESULTS_SIZE_BYTES_MAX", 50)
     reply = response(machine.transact(part(put(), otherwise=[get(b"large")])))
     assert (reply.succeeded, machine.value()) == (True, b"t")
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import kv_pb2, replication_pb2
-from kvnode import limits
+from kvnode import rules
 from kvnode.errors import InvalidRequest, Overloaded
 from kvnode.invariant import InvariantViolated
 from kvnode.protocol.two_phase_commit.locks import Locks
@@ -112,7 +112,7 @@ def test_prepare_over_result_size_limit_is_rejected_and_takes_no_locks(
     machine = Machine()
     machine.put(b"large", bytes(100))
     machine.put()
-    monkeypatch.setattr(limits, "TRANSACTION_RESULTS_SIZE_BYTES_MAX", 50)
+    monkeypatch.setattr(rules, "TRANSACTION_RESULTS_SIZE_BYTES_MAX", 50)
     assert isinstance(machine.prepare(ONE, part(get(b"large"))), InvalidRequest)
     assert isinstance(machine.prepare(ONE, part(otherwise=[get(b"large")])), InvalidRequest)
     assert (states(machine, ONE), bool(machine.transactions.locks)) == ([State.INIT], False)
@@ -121,7 +121,7 @@ def test_prepare_over_result_size_limit_is_rejected_and_takes_no_locks(
 
 def test_prepare_is_rejected_at_prepared_count_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """A repeated prepare still succeeds, and resolving a transaction frees a slot."""
-    monkeypatch.setattr(limits, "TRANSACTIONS_PREPARED_PER_SHARD_MAX", 2)
+    monkeypatch.setattr(rules, "TRANSACTIONS_PREPARED_PER_SHARD_MAX", 2)
     machine = Machine()
     machine.prepare(ONE, part(put(b"a")))
     machine.prepare(TWO, part(put(b"b")))
@@ -134,7 +134,7 @@ def test_prepare_is_rejected_at_prepared_count_limit(monkeypatch: pytest.MonkeyP
 
 def test_prepare_is_rejected_at_prepared_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """Staged writes are kept in memory. Their size is restored on reload and released on resolution."""
-    monkeypatch.setattr(limits, "TRANSACTIONS_PREPARED_SIZE_BYTES_MAX", 1_000)
+    monkeypatch.setattr(rules, "TRANSACTIONS_PREPARED_SIZE_BYTES_MAX", 1_000)
     machine = Machine()
     machine.prepare(ONE, part(put(b"a", bytes(500))))
     machine.prepare(TWO, part(put(b"b", bytes(500))))
@@ -149,7 +149,7 @@ def test_prepare_is_rejected_at_prepared_size_limit(monkeypatch: pytest.MonkeyPa
 
 def test_prepare_is_rejected_at_range_lock_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """The limit exists because every write to the shard checks all range locks."""
-    monkeypatch.setattr(limits, "TRANSACTION_RANGES_PER_SHARD_MAX", 2)
+    monkeypatch.setattr(rules, "TRANSACTION_RANGES_PER_SHARD_MAX", 2)
     machine = Machine()
     machine.prepare(ONE, part(ranged(b"a"), ranged(b"b")))
     assert isinstance(machine.prepare(TWO, part(put())), Overloaded)
@@ -360,7 +360,7 @@ def test_conflicting_resolve_returns_first_outcome(first: bool) -> None:
 @pytest.fixture
 def few_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the shard retain only two transaction outcomes."""
-    monkeypatch.setattr(limits, "TRANSACTION_OUTCOMES_PER_SHARD_MAX", 2)
+    monkeypatch.setattr(rules, "TRANSACTION_OUTCOMES_PER_SHARD_MAX", 2)
 
 
 def abort_many(machine: Machine, *starts: int) -> None:

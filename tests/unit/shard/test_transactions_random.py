@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvapi.v1 import kv_pb2
-from kvnode import limits
+from kvnode import rules
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.shard.client_sessions import TxnResult, WriteResult
 from kvnode.shard.transaction_table import Locked, Vote
@@ -135,8 +135,8 @@ def test_replicas_stay_identical_across_reloads(
 ) -> None:
     """This is invariant 13 with transactions. Small limits force evictions and rejected prepares."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(limits, "TRANSACTION_OUTCOMES_PER_SHARD_MAX", 2)
-        patch.setattr(limits, "TRANSACTIONS_PREPARED_PER_SHARD_MAX", 3)
+        patch.setattr(rules, "TRANSACTION_OUTCOMES_PER_SHARD_MAX", 2)
+        patch.setattr(rules, "TRANSACTIONS_PREPARED_PER_SHARD_MAX", 3)
         live = Machine()
         other = Machine()
         builder = CommandBuilder()
@@ -176,7 +176,7 @@ def check(machine: Machine) -> None:
     assert bool(locks) == bool(transactions.prepared)
     assert all(locks.is_locked(key) for key in list(machine.blocked_writes.keys()))
     assert machine.keys == sum(version.value is not None for _, version in machine.scan(b"", None))
-    assert len(transactions.ended) <= limits.TRANSACTION_OUTCOMES_PER_SHARD_MAX
+    assert len(transactions.ended) <= rules.TRANSACTION_OUTCOMES_PER_SHARD_MAX
 
 
 # ---- serializability, checked against a dict -------------------------------------------------------------

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvnode import limits
+from kvnode import rules
 from kvnode.errors import CorruptRow
 from kvnode.storage import checksums
 from kvnode.storage.long_keys import path_of
@@ -23,7 +23,7 @@ from kvnode.storage.store import LmdbStore
 from tests.support.snapshot_rows import replace_rows
 
 ROOT = b"\0\1"
-KEY_SIZE_BYTES_MAX = 9 + limits.KEY_SIZE_BYTES_MAX  # The index rows put nine bytes before a key.
+KEY_SIZE_BYTES_MAX = 9 + rules.KEY_SIZE_BYTES_MAX  # The index rows put nine bytes before a key.
 LINKS = [len(path_of(ROOT, bytes(size))[0]) for size in range(KEY_SIZE_BYTES_MAX + 1)]
 BOUNDARIES = [LINKS.index(count) for count in range(1, LINKS[-1] + 1)]
 """The key sizes that need one more link than the size before."""

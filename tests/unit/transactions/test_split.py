@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from kvapi.v1 import kv_pb2
 from kvcommon import hashing
-from kvnode import limits
+from kvnode import rules
 from kvnode.codec.messages import BatchResult, CollectResponse, GetResponse
 from kvnode.protocol.two_phase_commit.results import merge_results
 from kvnode.routing.shard_map import ShardMap
@@ -171,7 +171,7 @@ def test_pages_of_several_shards_merge_in_key_order(
 
 
 def test_merged_page_without_a_limit_uses_the_default() -> None:
-    keys = [b"p%03d" % number for number in range(limits.RANGE_LIMIT_DEFAULT + 5)]
+    keys = [b"p%03d" % number for number in range(rules.RANGE_LIMIT_DEFAULT + 5)]
     found, token = merged(0, page(*keys[::2]), page(*keys[1::2]))
     assert (found, token) == (keys[:100], keys[99])
 

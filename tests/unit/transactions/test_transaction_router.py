@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.errors import DeadlineExpired, InvalidRequest, NotLeader, Overloaded, StaleShardMap
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.routing import session
@@ -199,7 +199,7 @@ async def test_transaction_with_oversized_results_is_rejected_without_retry(harn
     await run_txn(harness, put(a, bytes(400)), put(b, bytes(400)))
     await asyncio.sleep(0.5)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(limits, "TRANSACTION_RESULTS_SIZE_BYTES_MAX", 200)
+        patch.setattr(rules, "TRANSACTION_RESULTS_SIZE_BYTES_MAX", 200)
         with pytest.raises(InvalidRequest):
             await run_txn(harness, get(a), put(b))
     with pytest.MonkeyPatch.context() as patch:
@@ -219,7 +219,7 @@ async def test_transaction_below_a_shards_gc_threshold_restarts_above_it(harness
     b = harness.key(1)
     ahead = Txn(harness._clock() + (1 << 30), b"ahead")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(limits, "TRANSACTION_OUTCOMES_PER_SHARD_MAX", 0)
+        patch.setattr(rules, "TRANSACTION_OUTCOMES_PER_SHARD_MAX", 0)
         await harness.decide(ahead, commit=False, shard=1)
     response = await run_txn(harness, put(a), put(b))
     assert int(response.transaction_id.partition(".")[0]) > ahead.start
@@ -344,7 +344,7 @@ def prepare_request(each: Txn, work: Any, shard: int = 0) -> two_phase_commit_pb
 async def test_full_shard_repeats_an_existing_vote(harness: TwoPhaseHarness) -> None:
     """The limit applies only to new transactions, because the first response may have been lost."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(limits, "TRANSACTIONS_PREPARED_PER_SHARD_MAX", 1)
+        patch.setattr(rules, "TRANSACTIONS_PREPARED_PER_SHARD_MAX", 1)
         first = await harness.participate(prepare_request(ONE, part(put(b"a"))))
         with pytest.raises(Overloaded):
             await harness.participate(prepare_request(TWO, part(put(b"b"))))

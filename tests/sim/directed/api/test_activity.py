@@ -12,7 +12,7 @@ import pytest
 from kvapi.v1 import kv_pb2
 from kvapi.v1.keyspaces_pb2 import KeyspaceRequest
 from kvapi.v1.observability_pb2 import ActivityRequest, ActivityResponse
-from kvnode import limits
+from kvnode import rules
 from kvnode.api.activity import report
 from kvnode.api.auth.authorizer import MethodAuthorizer
 from kvnode.codec.messages import GetRequest
@@ -206,11 +206,11 @@ async def test_hot_key_stands_out_from_keys_that_were_sampled_by_chance(harness:
 async def test_response_is_small_even_with_long_and_invalid_keys(harness: TwoPhaseHarness) -> None:
     activity = started(harness)
     with pytest.raises(InvalidRequest):
-        await serve(harness.kv, kv_pb2.GetRequest(key=bytes(limits.KEY_SIZE_BYTES_MAX + 1)))
+        await serve(harness.kv, kv_pb2.GetRequest(key=bytes(rules.KEY_SIZE_BYTES_MAX + 1)))
     assert not seen(harness).keys
     for number in range(100):
-        activity.on_request(GetRequest(key=bytes([number]) * limits.KEY_SIZE_BYTES_MAX), "")
-        activity.on_conflict(bytes([number + 100]) * limits.KEY_SIZE_BYTES_MAX, "")
+        activity.on_request(GetRequest(key=bytes([number]) * rules.KEY_SIZE_BYTES_MAX), "")
+        activity.on_conflict(bytes([number + 100]) * rules.KEY_SIZE_BYTES_MAX, "")
     assert len(seen(harness).keys) == 8
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from kvapi.v1 import cluster_pb2
 from kvclient import AsyncClient
-from kvnode import limits
+from kvnode import rules
 from kvnode.errors import InvalidRequest
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.support.node_services import cluster_service
@@ -17,6 +17,6 @@ from tests.support.node_services import cluster_service
 async def test_empty_key_error_names_the_current_limit(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "KEY_SIZE_BYTES_MAX", 123)
+    monkeypatch.setattr(rules, "KEY_SIZE_BYTES_MAX", 123)
     with pytest.raises(InvalidRequest, match="1 to 123 bytes"):
         await cluster_service(cluster.node("n1")).topology.locate(cluster_pb2.LocateRequest())

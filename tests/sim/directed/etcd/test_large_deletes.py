@@ -9,7 +9,7 @@ import pytest
 
 from kvapi.v1 import etcd_pb2 as pb
 from kvclient import AsyncClient
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.codec.messages import KeyspaceChanges, KeyspaceDeletion
 from kvnode.errors import Overloaded
 from kvnode.etcd import gateway, handlers, watcher
@@ -17,7 +17,6 @@ from kvnode.etcd import watch as etcd_watch
 from kvnode.membership.unsafe_recovery import force_new_cluster, read_survivor
 from kvnode.runtime.shard_gc import ShardGc
 from kvnode.runtime.work_queue import WorkQueue
-from kvnode.shard.keyspace import evaluate, view
 from kvnode.shard.row_layout import DATA
 from kvnode.storage.wal import Wal
 from kvnode.watch.event_batch import Budget
@@ -75,7 +74,7 @@ class Steps:
 @pytest.fixture
 def steps(monkeypatch: pytest.MonkeyPatch) -> Steps:
     """Make a step delete five keys, and a watcher read three events at a time."""
-    monkeypatch.setattr(limits, "KEYSPACE_DELETE_WORK_MAX", 24)
+    monkeypatch.setattr(rules, "KEYSPACE_DELETE_WORK_MAX", 24)
     monkeypatch.setattr(watcher, "EXAMINED_PER_BATCH_MAX", 3)
     return Steps(monkeypatch)
 
@@ -136,8 +135,8 @@ async def test_running_read_does_not_continue_during_the_deletion(
     cluster: SimulatedCluster, kv: AsyncClient, steps: Steps, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     etcd = await filled(cluster)
-    monkeypatch.setattr(view, "SLICE_COST", 1)
-    monkeypatch.setattr(evaluate, "SLICE_COST", 1)
+    monkeypatch.setattr(rules, "KEYSPACE_SLICE_COST", 1)
+    monkeypatch.setattr(rules, "KEYSPACE_SLICE_COST", 1)
     with monkeypatch.context() as patch:
         turns: list[Any] = []
         patch.setattr("kvnode.etcd.operations.LargeReads._schedule", lambda reads: turns.append(reads))

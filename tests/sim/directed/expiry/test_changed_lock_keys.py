@@ -12,7 +12,7 @@ from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, Delete, KeyValue, LockLost, LockTimeout, Put
 from kvclient._async import keepalive
 from kvcommon.lease_ids import shard_of_lease
-from kvnode import limits
+from kvnode import limits, rules
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.restores import Backup, in_cluster, in_restored_cluster, take_backup
 
@@ -179,7 +179,7 @@ async def test_renewals_of_many_locks_are_split_and_check_every_key(
 ) -> None:
     monkeypatch.setattr(keepalive, "RENEW_KEYS_MAX", 3)
     monkeypatch.setattr(limits, "RENEW_KEYS_MAX", 3)
-    monkeypatch.setattr(limits, "APPLY_WORK_MAX", 100)
+    monkeypatch.setattr(rules, "APPLY_WORK_MAX", 100)
     app = kv.namespace("{app}/")
     locks = [app.lock(str(number), ttl=TTL_S, value=b"x" * 100_000) for number in range(7)]
     for lock in locks:

@@ -10,7 +10,7 @@ import pytest
 
 from kvclient import AsyncClient, Get, Increment, Key, LeaseExpired, Put, errors
 from kvcommon.hashing import shard_of
-from kvnode import limits
+from kvnode import limits, rules
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 
@@ -66,7 +66,7 @@ async def test_lease_keeps_keys_on_all_shards_through_a_rolling_restart(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The lease has one part per shard. Closing it deletes all its keys, even over several log entries."""
-    monkeypatch.setattr(limits, "EXPIRE_MAX", 2)
+    monkeypatch.setattr(rules, "EXPIRE_MAX", 2)
     monkeypatch.setattr(limits, "LEASES_PAGE_MAX", 2)
     async with kv.lease(5) as lease:
         await asyncio.gather(*(kv.put(f"k{number}", "v", lease=lease) for number in range(30)))
@@ -118,7 +118,7 @@ async def test_keys_that_expire_together_are_deleted_and_garbage_collected_promp
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The leader proposes the entries back to back, and the shard is idle afterwards."""
-    monkeypatch.setattr(limits, "EXPIRE_MAX", 4)
+    monkeypatch.setattr(rules, "EXPIRE_MAX", 4)
     monkeypatch.setattr(limits, "GC_TOMBSTONES_MAX", 16)
     machine = cluster.node("n1").replicas[0].machine
     await kv.put_many({f"k{number}": "v" for number in range(400)}, ttl=1)

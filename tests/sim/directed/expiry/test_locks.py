@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from kvclient import AsyncClient, LockLost, LockTimeout, errors
-from kvnode import limits
+from kvnode import rules
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 
@@ -98,7 +98,7 @@ async def test_holder_is_found_among_many_deleted_lock_keys(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An empty page does not mean that the waiter has no predecessor."""
-    monkeypatch.setattr(limits, "STEP_WORK_MAX", 3)
+    monkeypatch.setattr(rules, "STEP_WORK_MAX", 3)
     async with kv.lock("job"):
         for _ in range(12):
             for timeout in (0.25, 0):

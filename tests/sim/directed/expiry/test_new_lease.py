@@ -13,7 +13,7 @@ from kvclient import AsyncClient, LockLost, LockTimeout, errors
 from kvclient._requests import Call
 from kvcommon.hashing import shard_of
 from kvcommon.lease_ids import shard_of_lease
-from kvnode import limits
+from kvnode import rules
 from kvnode.codec.messages import RequestId
 from kvnode.shard.leases import LeaseGrants
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
@@ -113,7 +113,7 @@ async def test_invalid_new_lease_is_rejected(cluster: SimulatedCluster, kv: Asyn
 async def test_new_lease_counts_against_the_limit_of_the_shard(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "LEASES_PER_SHARD_MAX", 1)
+    monkeypatch.setattr(rules, "LEASES_PER_SHARD_MAX", 1)
     stub = cluster.stub("n1")
     request = kv_pb2.TxnRequest(then=[put(lease_ttl_ms=60_000)], request=await request_id(cluster))
     assert await outcome(stub.Txn(request, timeout=5)) == "OK"
@@ -289,7 +289,7 @@ async def test_join_with_an_id_from_the_future_is_cancelled_when_the_id_becomes_
         raise errors.OutcomeUnknown("the response is lost")
 
     started = (await request_id(cluster))["started"]
-    kv._context.executor.request_ids._floor = started + ((limits.CLOCK_SKEW_MS_MAX + 2_000) << 16)
+    kv._context.executor.request_ids._floor = started + ((rules.CLOCK_SKEW_MS_MAX + 2_000) << 16)
     election = kv.election("job", ttl=60)
     intercept_first_join(kv, arrive_late)
     with pytest.raises(LockLost):

@@ -12,7 +12,7 @@ import pytest
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, Delete, Put, errors
 from kvcommon.hashing import shard_of
-from kvnode import limits
+from kvnode import limits, rules
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 REQUEST_ID = kv_pb2.RequestId(session=b"c" * 16, sequence=1)
@@ -117,7 +117,7 @@ async def test_prefix_is_deleted_in_pages_and_watches_see_every_key(
 async def test_pages_end_after_a_bounded_number_of_tombstones(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "STEP_WORK_MAX", 3)
+    monkeypatch.setattr(rules, "STEP_WORK_MAX", 3)
     await kv.put("p/9", "1")
     await kv.delete_many(f"p/{number}" for number in range(7))
     progress: list[int] = []

@@ -12,7 +12,7 @@ import pytest
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, Put
 from kvcommon.hashing import shard_of
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.api import large_requests
 from kvnode.codec.messages import KeyspaceChanges, KeyspaceRequest
 from kvnode.etcd import encoding, handlers
@@ -30,7 +30,7 @@ READ_ALL = 500
 
 @pytest.fixture(autouse=True)
 def small_budgets(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "APPLY_WORK_MAX", 100)
+    monkeypatch.setattr(rules, "APPLY_WORK_MAX", 100)
     monkeypatch.setattr(limits, "REQUESTS_WORK_MAX", 100)
 
 

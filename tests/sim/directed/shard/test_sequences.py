@@ -9,8 +9,8 @@ import pytest
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvclient import AsyncClient, Put, Range
+from kvnode import rules
 from kvnode.errors import InvalidRequest
-from kvnode.shard import sequences
 from kvnode.shard.row_layout import Position
 from kvnode.shard.sequences import sequential_key
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
@@ -87,7 +87,7 @@ def test_other_keys_under_the_prefix_do_not_affect_the_numbers() -> None:
 
 def test_existing_key_is_skipped_when_the_scan_limit_is_reached(monkeypatch: pytest.MonkeyPatch) -> None:
     """Too many other keys share the prefix to find the newest number, but no key is overwritten."""
-    monkeypatch.setattr(sequences, "SCAN_WORK_MAX", 1)
+    monkeypatch.setattr(rules, "SEQUENCE_SCAN_WORK_MAX", 1)
     machine = Machine()
     for key in (PREFIX + b"ff1", sequential_key(PREFIX, 4), sequential_key(PREFIX, 5)):
         machine.put(key)
@@ -132,14 +132,14 @@ def test_search_among_large_keys_is_charged_and_stops_early() -> None:
         machine.put(PREFIX + b"ff1-%d" % number, bytes(1_000_000))
     before = machine.meter.total
     assert put_sequentially(machine) == sequential_key(PREFIX, machine.applied)
-    assert sequences.SCAN_WORK_MAX <= machine.meter.total - before < 2 * sequences.SCAN_WORK_MAX
+    assert rules.SEQUENCE_SCAN_WORK_MAX <= machine.meter.total - before < 2 * rules.SEQUENCE_SCAN_WORK_MAX
 
 
 @pytest.mark.interpreted
 @pytest.mark.parametrize("how", ["put", "transaction", "two phases"])
 def test_entry_is_refused_when_too_many_names_are_taken(monkeypatch: pytest.MonkeyPatch, how: str) -> None:
-    monkeypatch.setattr(sequences, "SCAN_WORK_MAX", 1)
-    monkeypatch.setattr(sequences, "SEARCH_WORK_MAX", 5)
+    monkeypatch.setattr(rules, "SEQUENCE_SCAN_WORK_MAX", 1)
+    monkeypatch.setattr(rules, "SEQUENCE_SEARCH_WORK_MAX", 5)
     machine = Machine()
     for key in (PREFIX + b"ff1", *(sequential_key(PREFIX, number) for number in range(10, 30))):
         machine.put(key)
@@ -157,9 +157,9 @@ def test_keys_under_another_prefix_cannot_exhaust_or_reorder_the_numbers() -> No
     """Another tenant can raise the shard's offset once, and only to a 256th of the numbers."""
     machine = Machine()
     names = [put_sequentially(machine)]
-    for number in (sequences.REACHABLE_NUMBER_MAX, 1 << 57, (1 << 64) - 1):
+    for number in (rules.SEQUENCE_NUMBER_REACHABLE_MAX, 1 << 57, (1 << 64) - 1):
         machine.put(sequential_key(b"guest/", number))
         machine.do(Command(put=replication_pb2.PutCommand(key=b"guest/", sequential=True)))
         names.append(put_sequentially(machine))
     assert names == sorted(set(names), reverse=True)
-    assert machine.sequences.offset <= sequences.REACHABLE_NUMBER_MAX
+    assert machine.sequences.offset <= rules.SEQUENCE_NUMBER_REACHABLE_MAX

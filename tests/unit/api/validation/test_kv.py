@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import kv_pb2
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.api.validation import kv
 from kvnode.codec.messages import GetResponse
 from kvnode.errors import InvalidRequest
@@ -20,7 +20,7 @@ STRONG = kv_pb2.CONSISTENCY_STRONG
 EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
 SESSION = kv_pb2.CONSISTENCY_SESSION
 BOUNDED = kv_pb2.CONSISTENCY_BOUNDED
-LONG_KEY = bytes(limits.KEY_SIZE_BYTES_MAX + 1)
+LONG_KEY = bytes(rules.KEY_SIZE_BYTES_MAX + 1)
 LONG_TOKEN = bytes(limits.SESSION_TOKEN_SIZE_BYTES_MAX + 1)
 
 Put = kv_pb2.PutRequest
@@ -92,7 +92,7 @@ BAD: dict[str, tuple[Any, str]] = {
     "end at start": (Range(start=b"b", end=b"b"), "end"),
     "end below start": (Range(start=b"b", end=b"a"), "end"),
     "text end below start": (Range(start_text="b", end_text="a"), "end"),
-    "long prefix": (Range(prefix=bytes(limits.KEY_SIZE_BYTES_MAX + 2)), "prefix"),
+    "long prefix": (Range(prefix=bytes(rules.KEY_SIZE_BYTES_MAX + 2)), "prefix"),
     "prefix and text": (Range(prefix=b"a", prefix_text="a"), "prefix_text"),
     "large page": (Range(limit=limits.RANGE_LIMIT_MAX + 1), "limit"),
     "long page token": (Range(page_token=LONG_KEY), "page_token"),
@@ -126,7 +126,7 @@ def test_invalid_request_is_rejected_with_its_field(case: str) -> None:
 
 GOOD = [
     Put(key=b"k"),
-    Put(key=bytes(limits.KEY_SIZE_BYTES_MAX), value=bytes(limits.VALUE_SIZE_BYTES_MAX), if_revision=0),
+    Put(key=bytes(rules.KEY_SIZE_BYTES_MAX), value=bytes(limits.VALUE_SIZE_BYTES_MAX), if_revision=0),
     Put(key=b"\0", consistency=EVENTUAL, acks=limits.ACKS_MAX),
     Delete(key=b"k", if_revision=1),
     Get(key=b"k", consistency=BOUNDED, max_staleness_ms=1),
@@ -169,6 +169,6 @@ def test_text_fields_replace_undecodable_bytes() -> None:
 
 @pytest.mark.interpreted
 def test_empty_key_error_names_the_current_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "KEY_SIZE_BYTES_MAX", 123)
+    monkeypatch.setattr(rules, "KEY_SIZE_BYTES_MAX", 123)
     with pytest.raises(InvalidRequest, match="1 to 123 bytes"):
         kv.check_key(b"")

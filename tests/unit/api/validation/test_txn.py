@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import kv_pb2
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.api.validation import kv
 from kvnode.api.validation.txn import check_txn
 from kvnode.errors import InvalidRequest
@@ -28,7 +28,7 @@ EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
 GREATER = kv_pb2.COMPARE_OPERATOR_GREATER
 LESS = kv_pb2.COMPARE_OPERATOR_LESS
 REQUEST_ID = RequestId(session=bytes(16), sequence=2, acknowledged=1)
-LONG_KEY = bytes(limits.KEY_SIZE_BYTES_MAX + 1)
+LONG_KEY = bytes(rules.KEY_SIZE_BYTES_MAX + 1)
 LARGE_VALUE = bytes(limits.VALUE_SIZE_BYTES_MAX + 1)
 
 
@@ -112,7 +112,7 @@ BAD: dict[str, tuple[Txn, str]] = {
     "put of a large value": (txn(put(value=LARGE_VALUE)), "then[0].put.value"),
     "range without a prefix": (txn(ranged(prefix=b"")), "then[0].range.prefix"),
     "range of a long prefix": (
-        txn(ranged(prefix=bytes(limits.KEY_SIZE_BYTES_MAX + 2))),
+        txn(ranged(prefix=bytes(rules.KEY_SIZE_BYTES_MAX + 2))),
         "then[0].range.prefix",
     ),
     "range of prefix and text": (txn(ranged(prefix_text="p")), "then[0].range.prefix_text"),

@@ -8,8 +8,9 @@ from collections.abc import Iterator
 import pytest
 
 from kvcommon.keyspaces import KEY_PREFIX
+from kvnode import rules
 from kvnode.protocol.two_phase_commit.lock_queue import LockQueue, Waiter
-from kvnode.protocol.two_phase_commit.locks import READ_KEYS_MAX, Interval, LockIndex, Locks, revision_lock_of
+from kvnode.protocol.two_phase_commit.locks import Interval, LockIndex, Locks, revision_lock_of
 from kvnode.protocol.two_phase_commit.sorted_masks import RUN_KEYS_MAX
 from kvnode.types import Txn
 
@@ -72,7 +73,10 @@ def test_index_finds_the_same_holders_in_the_same_order_as_a_scan(keys: list[byt
         assert [name for _, names in by_target for name in names] == list(expected)
         for interval in wanted.ranges:
             reads = sorted({key for locks in held.values() for key in locks.reads if interval.holds(key)})
-            assert index.read_keys_within(interval)[: min(len(reads), READ_KEYS_MAX)] == reads[:READ_KEYS_MAX]
+            assert (
+                index.read_keys_within(interval)[: min(len(reads), rules.READ_LOCKS_LISTED_MAX)]
+                == reads[: rules.READ_LOCKS_LISTED_MAX]
+            )
 
 
 def test_queue_wakes_the_same_waiters_as_a_comparison_with_all_older_ones() -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvnode import limits
+from kvnode import rules
 from kvnode.errors import KeyspaceError
 from tests.support.keyspaces import ALL, KeyspaceMachine
 
@@ -82,7 +82,7 @@ def test_initial_copy_must_come_first(copy: dict[str, Any]) -> None:
 def test_small_events_that_replace_too_much_are_refused_together_but_not_alone(
     m: KeyspaceMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "ENTRY_WORK_MAX", 100)
+    monkeypatch.setattr(rules, "ENTRY_WORK_MAX", 100)
     for revision, key in ((11, b"a"), (12, b"b")):
         m.change(copy={"events": [put(key, revision, value=bytes(50_000))], "revision": revision})
     with pytest.raises(KeyspaceError, match="too much work"):

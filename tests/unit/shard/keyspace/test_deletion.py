@@ -9,12 +9,11 @@ import pytest
 
 from kvapi.v1 import keyspaces_pb2, replication_pb2
 from kvcommon.keyspaces import REQUEST_SIZE_BYTES_CEILING
-from kvnode import limits
+from kvnode import rules
 from kvnode.codec.messages import KeyspaceResponse
 from kvnode.errors import KeyspaceError
 from kvnode.etcd.encoding import SlicedEncoder
 from kvnode.shard.apply_result import Unfinished
-from kvnode.shard.budget import DELETES_WITHOUT_SPACE
 from kvnode.shard.client_sessions import TxnResult
 from kvnode.shard.keyspace import change_index
 from kvnode.shard.keyspace.requests import KeyRanges
@@ -41,7 +40,7 @@ def filled() -> KeyspaceMachine:
 @pytest.fixture
 def m(monkeypatch: pytest.MonkeyPatch) -> KeyspaceMachine:
     """Return a filled keyspace in which a step deletes about five keys."""
-    monkeypatch.setattr(limits, "KEYSPACE_DELETE_WORK_MAX", 24)
+    monkeypatch.setattr(rules, "KEYSPACE_DELETE_WORK_MAX", 24)
     return filled()
 
 
@@ -100,7 +99,7 @@ def test_steps_have_the_result_of_a_single_entry(work_max: int, monkeypatch: pyt
     requests: list[Any] = [{"delete_range": {**ALL, "prev_kv": True}}, {"lease_revoke": {"ID": 7}}]
     requests += [{"txn": {"success": random_operations(rng)}} for _ in range(30)]
     expected = [outcome(fields) for fields in requests]
-    monkeypatch.setattr(limits, "KEYSPACE_DELETE_WORK_MAX", work_max)
+    monkeypatch.setattr(rules, "KEYSPACE_DELETE_WORK_MAX", work_max)
     for fields, single in zip(requests, expected, strict=True):
         assert outcome(fields) == single, fields
 
@@ -199,11 +198,11 @@ def test_lease_of_a_dropped_keyspace_ends_in_batches(m: KeyspaceMachine) -> None
 def test_deletion_finishes_without_space_and_gives_up_its_history(fields: Any) -> None:
     m = filled()
     assert send(m, 1, **fields) == Unfinished(NAME)
-    m.step(2_000 + DELETES_WITHOUT_SPACE * (4_600 if "lease_revoke" in fields else 600))
+    m.step(2_000 + rules.DELETES_WITHOUT_SPACE * (4_600 if "lease_revoke" in fields else 600))
     assert m.keyspace.change(REVISION + 1, 0) is not None
     left = m.keys
     m.step(1)
-    assert m.keys == max(0, left - DELETES_WITHOUT_SPACE) > 0
+    assert m.keys == max(0, left - rules.DELETES_WITHOUT_SPACE) > 0
     m.collect_history()
     assert m.keyspace.info.history_size_bytes == 0
     m.step(1)
@@ -243,7 +242,7 @@ def test_key_ranges_are_the_union_of_their_ranges() -> None:
 def test_step_deletes_several_small_ranges(monkeypatch: pytest.MonkeyPatch) -> None:
     """The keyspace would otherwise be locked for a round of Raft for each delete of a transaction."""
     m = filled()
-    monkeypatch.setattr(limits, "KEYSPACE_DELETE_WORK_MAX", 100)
+    monkeypatch.setattr(rules, "KEYSPACE_DELETE_WORK_MAX", 100)
     assert m.change(txn={"success": [delete_op(key=key) for key in KEYS]}) == Unfinished(NAME)
     first = m.applied
     m.finish_deletion()
@@ -282,7 +281,7 @@ def test_delete_is_refused_if_no_session_could_store_the_other_results(
     m: KeyspaceMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     m.change(set_limits={"request_size_bytes_max": 2 << 20})
-    monkeypatch.setattr(limits, "KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX", 100)
+    monkeypatch.setattr(rules, "KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX", 100)
     with pytest.raises(KeyspaceError, match="too large to keep"):
         m.change(txn={"success": [range_op(**ALL), delete_op(**ALL)]})
     assert (m.keyspace.deletion, m.keys) == (None, len(KEYS))

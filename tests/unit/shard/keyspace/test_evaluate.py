@@ -9,12 +9,11 @@ import pytest
 from google.protobuf.message import DecodeError
 
 from kvapi.v1 import etcd_pb2
-from kvnode import limits
+from kvnode import rules
 from kvnode.codec import protobuf
 from kvnode.codec.messages import EtcdTxnRequest
 from kvnode.errors import KeyspaceError, OutcomeUnknown
 from kvnode.shard.client_sessions import TxnResult
-from kvnode.shard.keyspace.view import SLICE_COST
 from tests.support.keyspaces import ALL, NAME, KeyspaceMachine, delete_op, put_op, range_op, response_of
 from tests.support.state_machine import NOW, Command, RequestId
 
@@ -61,7 +60,7 @@ def test_every_past_revision_reads_as_it_was(seed: int) -> None:
 def test_writes_between_slices_do_not_show(fields: dict[str, Any]) -> None:
     rng = random.Random(1)
     m = KeyspaceMachine()
-    keys = 8 * SLICE_COST
+    keys = 8 * rules.KEYSPACE_SLICE_COST
     state = {b"%05d" % number: b"v" for number in range(keys) if number % 50}
     names = list(state)
     for first in range(0, len(names), 100):
@@ -191,7 +190,7 @@ def test_operations_see_earlier_writes_but_comparisons_do_not() -> None:
 def test_refused_transaction_writes_nothing(last: Any, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     m = KeyspaceMachine()
     m.change(txn={"success": [put_op(b"k%d" % number) for number in range(6)]})
-    monkeypatch.setattr(limits, "ENTRY_WORK_MAX", 20)
+    monkeypatch.setattr(rules, "ENTRY_WORK_MAX", 20)
     with pytest.raises(KeyspaceError) as raised:
         m.change(txn={"success": [put_op(b"a"), last]})
     assert raised.value.metadata["kind"] == kind
@@ -204,7 +203,7 @@ def test_deleted_keys_count_as_work(monkeypatch: pytest.MonkeyPatch) -> None:
     m.change(txn={"success": [put_op(b"lock/%d" % number) for number in range(60)]})
     m.change(delete_range=ALL)
     enter = {"success": [put_op(b"lock/x"), range_op(key=b"lock/", range_end=b"lock0")]}
-    monkeypatch.setattr(limits, "ENTRY_WORK_MAX", 50)
+    monkeypatch.setattr(rules, "ENTRY_WORK_MAX", 50)
     with pytest.raises(KeyspaceError, match="too much work"):
         m.change(txn=enter)
     m.collect(m.applied)
@@ -233,7 +232,7 @@ def test_decoder_limits_the_nesting_of_transactions() -> None:
 
 def test_response_that_is_too_large_to_keep_evicts_no_other_result(monkeypatch: pytest.MonkeyPatch) -> None:
     """All writes that one node receives share a session, and the others may still need their results."""
-    monkeypatch.setattr(limits, "CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX", 2_000)
+    monkeypatch.setattr(rules, "CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX", 2_000)
     m = KeyspaceMachine()
 
     def attempt(sequence: int) -> object:

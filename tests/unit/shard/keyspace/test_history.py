@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import replication_pb2
-from kvnode import limits
+from kvnode import rules
 from kvnode.errors import CorruptRow, KeyspaceError, PermissionDenied
 from kvnode.shard.keyspace.commands import locks_of, verify_rows
 from kvnode.shard.row_layout import DATA, Position
@@ -129,7 +129,7 @@ def test_keyspace_is_not_created_over_existing_keys() -> None:
 
 def test_state_survives_a_restart_and_passes_the_check_of_a_snapshot() -> None:
     m = KeyspaceMachine(retention={"revisions": 7})
-    m.change(lease_grant={"ID": -3, "TTL": limits.KEYSPACE_LEASE_TTL_S_MAX})
+    m.change(lease_grant={"ID": -3, "TTL": rules.KEYSPACE_LEASE_TTL_S_MAX})
     m.set(b"a", lease=-3)
     m.change(delete_range={"key": b"a"})
     m.set(b"b", lease=-3)
@@ -137,7 +137,7 @@ def test_state_survives_a_restart_and_passes_the_check_of_a_snapshot() -> None:
     m.restart()
     assert (m.keyspace.info, m.history(), m.read(**ALL)) == before
     [lease] = m.expiry.leases.active.values()
-    assert lease.ttl_ms == 1000 * limits.KEYSPACE_LEASE_TTL_S_MAX
+    assert lease.ttl_ms == 1000 * rules.KEYSPACE_LEASE_TTL_S_MAX
     assert list(checked(m.rows(), Position(m.applied, 1))) == m.rows()
 
 
@@ -201,7 +201,7 @@ def test_full_disk_discards_all_history_but_keeps_the_present_readable() -> None
 def test_all_keys_of_a_lease_expire_in_one_revision() -> None:
     m = KeyspaceMachine()
     m.change(lease_grant={"ID": 7, "TTL": 0})
-    count = limits.EXPIRE_MAX + 10
+    count = rules.EXPIRE_MAX + 10
     for number in range(count):
         m.set(b"%04d" % number, lease=7)
     m.expire(1_999)

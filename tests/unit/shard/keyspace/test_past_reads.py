@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from kvnode import limits
-from kvnode.shard.keyspace import change_index, evaluate, view
+from kvnode import limits, rules
+from kvnode.shard.keyspace import change_index, evaluate
 from kvnode.shard.keyspace.change_index import limit_memory
 from tests.support.keyspaces import ALL, KeyspaceMachine, delete_op, put_op, range_op, request_of, response_of
 
@@ -107,7 +107,7 @@ def test_restarted_replica_indexes_only_as_far_back_as_it_is_asked_and_in_slices
     assert pods.read(key=b"missing", revision=pods.revision - 1).count == 0
     assert pods.core.meter.total - before < 200
     for _ in pods.begin_read(range={"key": b"missing", "revision": 3}).run():
-        assert pods.core.meter.total - before < 2 * view.SLICE_COST
+        assert pods.core.meter.total - before < 2 * rules.KEYSPACE_SLICE_COST
         before = pods.core.meter.total
 
 
@@ -159,8 +159,7 @@ def test_reads_are_exact_among_writes_restarts_and_evictions(
     rng = random.Random(seed)
     monkeypatch.setattr(change_index, "SEGMENT_CHANGES_MAX", rng.choice((1, 4, 50)))
     monkeypatch.setattr(limits, "KEYSPACE_INDEXES_SIZE_BYTES_MAX", rng.choice((0, 2_000, 1 << 20)))
-    for module in (view, evaluate):
-        monkeypatch.setattr(module, "SLICE_COST", rng.choice((1, 5)))
+    monkeypatch.setattr(rules, "KEYSPACE_SLICE_COST", rng.choice((1, 5)))
     keys = [b"%02d" % number for number in range(30)]
     m = KeyspaceMachine()
     states: dict[int, list[Any]] = {}
