@@ -632,12 +632,12 @@ def build_membership(
     transport = peers.transport
     heartbeats = peers.heartbeats
     send = send_in_task(me, lambda request, until: controller.on_change(request, until), transport, env.loop)
-    leaders: LeaderClient = LeaderClient(core.shard_map, serving.router.leader_of, send, env.loop, env.rng)
+    leaders = LeaderClient(core.shard_map, serving.router.leader_of, send, env.loop, env.rng)
     controller: ClusterMapController = ClusterMapController(
         core.first_map,
         bootstrap_settings(core.config),
         driver=driver,
-        local=serving.local,
+        services=serving.kv.services,
         proposer=serving.proposer,
         headers=peers.headers,
         transport=transport,

@@ -12,12 +12,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any
 
 from librt.strings import BytesWriter
 
 from kvnode import limits
-from kvnode.api.methods import may_write
+from kvnode.api.methods import KvRequest, may_write
 from kvnode.api.validation import kv
 from kvnode.api.validation.txn import request_of
 from kvnode.codec import protobuf
@@ -31,6 +30,7 @@ from kvnode.routing.operation import Operation, Services, cancellation_error
 from kvnode.routing.reads import Get, SharedGets
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.response_memory import no_room
+from kvnode.runtime.tasks import Step
 from kvnode.types import BOUNDED, EVENTUAL, STRONG, Shard
 
 _FIELDS = {
@@ -53,7 +53,7 @@ class _Window:
         self.queue: deque[int] = deque()
 
 
-class Batch(Operation):
+class Batch(Operation[bytes]):
     """A batch whose size is validated. Each of its operations succeeds or fails separately."""
 
     def __init__(
@@ -61,7 +61,7 @@ class Batch(Operation):
         services: Services,
         context: RequestContext,
         request: BatchRequest,
-        operation_for: Callable[[Any, RequestContext], Operation],
+        operation_for: Callable[[KvRequest, RequestContext], Operation[bytes]],
         instrumentation: RpcInstrumentation,
     ) -> None:
         """Create the batch. `operation_for` validates a request and returns its operation."""
@@ -70,7 +70,7 @@ class Batch(Operation):
         self._request = request
         self._operations = request.operations
         self._operation_for = operation_for
-        self._running: dict[int, _Item] = {}
+        self._running: dict[int, _Running] = {}
         self._results = [b""] * len(request.operations)
         self._missing = len(request.operations) + 1
         self._read_bytes = 0
@@ -264,8 +264,8 @@ class Batch(Operation):
             self.instrumentation.finish(item.timeline, cancellation_error(self.services, self.deadline))
 
 
-class _Item:
-    """The `Waiter` for one operation of a batch."""
+class _Running:
+    """An operation of a batch, or a group of gets, that has started and has no result yet."""
 
     def __init__(
         self, batch: Batch, number: int, kind: str, timeline: Timeline, window: _Window | None
@@ -273,20 +273,13 @@ class _Item:
         self.kind = kind
         self.timeline = timeline
         self.window = window
-        self.operation: Operation | None = None
+        self.operation: Step | None = None
         self.batch = batch
         self.number = number
 
     def done(self) -> bool:
         """Return True if the batch has ended."""
         return self.batch.done()
-
-    def set_result(self, response: Any, /) -> None:
-        """Store a serialized response. A read fails instead if it does not fit into the batch's response."""
-        result = _encode_result(_FIELDS[self.kind], response)
-        if self.kind not in _READS or self._fits(len(result)):
-            self.batch.instrumentation.finish(self.timeline, None)
-            self.batch.store(self.number, result)
 
     def _fits(self, size_bytes: int) -> bool:
         """Count what has been read. Return False if it does not fit, in which case the item has ended."""
@@ -302,7 +295,18 @@ class _Item:
         self.batch.store_error(self.number, error)
 
 
-class _Group(_Item):
+class _Item(_Running):
+    """The `Waiter` for one operation of a batch."""
+
+    def set_result(self, response: bytes, /) -> None:
+        """Store a serialized response. A read fails instead if it does not fit into the batch's response."""
+        result = _encode_result(_FIELDS[self.kind], response)
+        if self.kind not in _READS or self._fits(len(result)):
+            self.batch.instrumentation.finish(self.timeline, None)
+            self.batch.store(self.number, result)
+
+
+class _Group(_Running):
     """The `Waiter` for the `SharedGets` of one shard. It runs under the position of its first get."""
 
     def __init__(self, batch: Batch, number: int, timeline: Timeline, shard: Shard) -> None:
@@ -311,7 +315,7 @@ class _Group(_Item):
         self.numbers: list[int] = []
         self.requests: list[GetRequest] = []
 
-    def set_result(self, responses: Any, /) -> None:
+    def set_result(self, responses: list[bytes], /) -> None:
         """Store the responses to the first gets, and start the others separately."""
         results: list[bytes] = []
         size_bytes = 0

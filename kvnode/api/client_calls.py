@@ -4,21 +4,27 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeAlias
 
 import kvwire
 from kvnode.errors import KvnodeError
 from kvnode.grpc_status import finish
-from kvnode.observability.rpc import Trailers, headers_of
+from kvnode.observability.rpc import Metadata, Trailers, headers_of
 from kvnode.runtime.call import Call
 from kvnode.runtime.response_memory import Claim, Sender
+from kvnode.security.authenticator import Connection
 from kvnode.types import Seconds
+
+GrpcContext: TypeAlias = Any  # type: ignore[explicit-any]
+"""The `ServicerContext` of grpcio or of kvwire. They have the same methods, but no common type."""
 
 
 class ClientCall(Call):
     """A call that arrives with a client's credentials. `connection` is gRPC's `auth_context()`."""
 
-    def __init__(self, connection: Any, metadata: Any, peer: str, deadline: Seconds | None) -> None:
+    def __init__(
+        self, connection: Connection, metadata: Metadata, peer: str, deadline: Seconds | None
+    ) -> None:
         super().__init__(headers_of(metadata), peer, deadline)
         self.connection = connection
         self.metadata = metadata
@@ -80,7 +86,7 @@ class WireCall(ClientCall):
 class AwaitedCall(ClientCall):
     """A call whose handler is a coroutine, as on grpcio. `context` is its `grpc.aio.ServicerContext`."""
 
-    def __init__(self, context: Any, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, context: GrpcContext, loop: asyncio.AbstractEventLoop) -> None:
         remaining = context.time_remaining()
         deadline = None if remaining is None else loop.time() + remaining
         super().__init__(
@@ -112,7 +118,7 @@ class GrpcioSender:
     grpcio's asyncio server has no way to cancel a call whose output is blocked, so none counts as blocked.
     """
 
-    def __init__(self, context: Any) -> None:
+    def __init__(self, context: GrpcContext) -> None:
         self._context = context
         self.is_blocked = False
         self.connection_progress_bytes = 0
@@ -120,12 +126,12 @@ class GrpcioSender:
     def discard_response(self) -> None:
         """Do nothing."""
 
-    def add_done_callback(self, callback: Callable[[Any], None]) -> None:
+    def add_done_callback(self, callback: Callable[[object], None]) -> None:
         """Call `callback` when grpcio has sent the status, or the client has cancelled the call."""
         self._context.add_done_callback(callback)
 
 
-def sender_of(context: Any) -> Sender:
+def sender_of(context: GrpcContext) -> Sender:
     """Return the transport's side of the call that has this `grpc.aio.ServicerContext`."""
     if isinstance(context, kvwire.ServicerContext):
         return context.call

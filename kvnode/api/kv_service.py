@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
@@ -18,7 +17,7 @@ from kvnode.api.admission import AdmissionController, Admitted
 from kvnode.api.batch import Batch
 from kvnode.api.large_requests import SMALL_REQUEST_PARTS_MAX, LargeRequests
 from kvnode.api.lease_handlers import LeaseHandlers
-from kvnode.api.methods import KEYSPACES_SERVICE, Method, may_write
+from kvnode.api.methods import KEYSPACES_SERVICE, KvRequest, Method, may_write
 from kvnode.api.validation import kv, lease, txn
 from kvnode.codec.messages import (
     BatchRequest,
@@ -50,6 +49,7 @@ from kvnode.routing.writes import ChangeTtl, Delete, EventualWrite, GetAndDelete
 from kvnode.runtime.call import Call
 from kvnode.runtime.request_context import UNACCOUNTED, RequestContext, time_to_serve
 from kvnode.runtime.response_memory import Claim, ResponseMemory
+from kvnode.runtime.tasks import Step
 from kvnode.transactions.coordinators import Coordinators
 from kvnode.transactions.transaction import Transaction
 from kvnode.types import EVENTUAL, STRONG, Seconds
@@ -68,7 +68,7 @@ class KvService:
         leases: LeaseHandlers,
         instrumentation: RpcInstrumentation,
         admission: AdmissionController,
-        keyspaces: Callable[[KeyspaceRequest, RequestContext], Operation],
+        keyspaces: Callable[[KeyspaceRequest, RequestContext], Operation[bytes]],
     ) -> None:
         self._keyspaces = keyspaces
         self.services = services
@@ -119,7 +119,7 @@ class KvService:
         self.instrumentation.count_rejected(label, self.admission.error)
         return True
 
-    def serve(self, method: Method, call: Call, request: Any, size_bytes: int, user: str) -> None:
+    def serve(self, method: Method, call: Call, request: KvRequest, size_bytes: int, user: str) -> None:
         """Serve a parsed request that `admit` has accepted, and end `call` with its outcome."""
         label = LONG_POLL if _is_long_poll(request) else method.label
         timeline = self.instrumentation.start(label, _consistency_of(request), call.headers, call.peer)
@@ -181,13 +181,13 @@ class KvService:
             request = self._queue.popleft()
             request.start()
 
-    def operation_for(self, request: Any, context: RequestContext) -> Operation:
+    def operation_for(self, request: KvRequest, context: RequestContext) -> Operation[bytes]:
         """Validate a request, and return its operation. Raise a `KvnodeError` if it is invalid."""
         if work := session.work_of(_token_of(request)):
             return _InTurn(self.services, context, work, partial(self._operation_for, request, context))
         return self._operation_for(request, context)
 
-    def _operation_for(self, request: Any, context: RequestContext) -> Operation:
+    def _operation_for(self, request: KvRequest, context: RequestContext) -> Operation[bytes]:
         services = self.services
         shard_map = services.shard_map
         proposer = services.proposer
@@ -240,27 +240,26 @@ class KvService:
             return DeletePrefix(services, context, request)
         if isinstance(request, KeyspaceRequest):
             return self._keyspaces(request, context)
-        serve = (
-            services.router.operation if isinstance(request, kv_pb2.OperationRequest) else self._leases.serve
-        )
-        return CoroutineOperation(services, context, partial(serve, request, context))
+        if isinstance(request, kv_pb2.OperationRequest):
+            return CoroutineOperation(services, context, partial(services.router.operation, request, context))
+        return CoroutineOperation(services, context, partial(self._leases.serve, request, context))
 
 
 def _may_be_large(method: Method, size_bytes: int) -> bool:
     return size_bytes > SMALL_REQUEST_PARTS_MAX and method.service == KEYSPACES_SERVICE  # A part has a byte.
 
 
-def _token_of(request: Any) -> bytes:
+def _token_of(request: KvRequest) -> bytes:
     if isinstance(request, (PutRequest, GetRequest, DeleteRequest, IncrementRequest, RangeRequest)):
         return request.session
     return request.session if isinstance(request, (TxnRequest, DeletePrefixRequest)) else b""
 
 
-def _is_long_poll(request: Any) -> bool:
+def _is_long_poll(request: KvRequest) -> bool:
     return isinstance(request, KeyspaceRequest) and request.changes is not None and request.changes.wait
 
 
-def _consistency_of(request: Any) -> int:
+def _consistency_of(request: KvRequest) -> int:
     """Return the consistency under which a request's latency is recorded, or 0 if it has none."""
     if isinstance(request, (PutRequest, GetRequest, DeleteRequest, IncrementRequest, RangeRequest)):
         return request.consistency or STRONG
@@ -269,16 +268,16 @@ def _consistency_of(request: Any) -> int:
     return 0 if isinstance(request, (BatchRequest, kv_pb2.OperationRequest)) else STRONG
 
 
-class _InTurn(Operation):
+class _InTurn(Operation[bytes]):
     """A request that is expensive to validate, so that it waits in the `WorkQueue` even for that."""
 
     def __init__(
-        self, services: Services, context: RequestContext, work: int, create: Callable[[], Operation]
+        self, services: Services, context: RequestContext, work: int, create: Callable[[], Operation[bytes]]
     ) -> None:
         super().__init__(services, context)
         self._work = work
         self._create = create
-        self._operation: Operation | None = None
+        self._operation: Step | None = None
 
     def advance(self) -> None:
         """Start the request's own operation, or wait for a turn."""
@@ -292,7 +291,7 @@ class _InTurn(Operation):
         self._operation = operation
         operation.start(Callback(self._on_outcome))
 
-    def _on_outcome(self, outcome: Any) -> None:
+    def _on_outcome(self, outcome: bytes | KvnodeError) -> None:
         if isinstance(outcome, KvnodeError):
             self.fail(outcome)
         else:
@@ -306,7 +305,7 @@ class _InTurn(Operation):
             operation.cancel()
 
 
-class _WaitForRoom(Operation):
+class _WaitForRoom(Operation[None]):
     """Waits until a claim covers a response of the given size."""
 
     def __init__(self, services: Services, context: RequestContext, claim: Claim, size_bytes: int) -> None:
@@ -323,14 +322,19 @@ class _Request:
     """An admitted request. It is the `Waiter` of its operation, and ends the call with the outcome."""
 
     def __init__(
-        self, service: KvService, call: Call, request: Any, context: RequestContext, admitted: Admitted | None
+        self,
+        service: KvService,
+        call: Call,
+        request: KvRequest,
+        context: RequestContext,
+        admitted: Admitted | None,
     ) -> None:
         self._service = service
         self._call = call
         self._request = request
         self._context = context
         self._admitted = admitted
-        self._operation: Operation | None = None
+        self._operation: Step | None = None
         self._is_done = False
 
     def start(self) -> None:
@@ -377,10 +381,11 @@ class _Request:
     def _wait_for_room(self, admitted: Admitted, size_bytes: int) -> None:
         assert admitted.claim is not None
         admitted.on_response_dropped()
-        self._operation = _WaitForRoom(self._service.services, self._context, admitted.claim, size_bytes)
-        self._operation.start(Callback(self._on_room))
+        wait = _WaitForRoom(self._service.services, self._context, admitted.claim, size_bytes)
+        self._operation = wait
+        wait.start(Callback(self._on_room))
 
-    def _on_room(self, outcome: Any) -> None:
+    def _on_room(self, outcome: KvnodeError | None) -> None:
         if isinstance(outcome, KvnodeError):
             self.set_exception(outcome)
         else:

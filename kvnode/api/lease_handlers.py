@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+
+from google.protobuf.message import Message as LibraryMessage
 
 from kvapi.v1 import kv_pb2
 from kvcommon.lease_ids import shard_of_lease
 from kvnode import limits
 from kvnode.api.admission import AdmissionController
+from kvnode.api.methods import LeaseRequest
 from kvnode.api.validation import kv, lease
 from kvnode.leases.router import LeaseRouter
 from kvnode.observability.rpc import make_current
@@ -26,24 +28,30 @@ class LeaseHandlers:
     proposer: Proposer
     admission: AdmissionController
 
-    async def serve(self, request: Any, context: RequestContext) -> Any:
+    async def serve(self, request: LeaseRequest, context: RequestContext) -> LibraryMessage:
         """Serve a request and return its response."""
         make_current(context.timeline)
+        self._validate(request)
+        self.proposer.check_no_split_restore()
+        if isinstance(request, kv_pb2.GrantRequest):
+            return await self.router.grant(request, context)
+        if isinstance(request, kv_pb2.RenewRequest):
+            # The entry node has already counted a forwarded renewal.
+            renew = self.router.renew if context.hops else self._renew
+            return await renew(request, context)
+        if isinstance(request, kv_pb2.RevokeRequest):
+            return await self.router.revoke(request, context)
+        return await self.router.leases(request, context)
+
+    def _validate(self, request: LeaseRequest) -> None:
         if isinstance(request, kv_pb2.GrantRequest):
             lease.check_grant(request, self.shard_map)
-            serve: Any = self.router.grant
         elif isinstance(request, kv_pb2.RenewRequest):
             lease.check_renew(request, self.shard_map)
-            # The entry node has already counted a forwarded renewal.
-            serve = self.router.renew if context.hops else self._renew
         elif isinstance(request, kv_pb2.RevokeRequest):
             lease.check_leases("lease", [request.lease], self.shard_map)
-            serve = self.router.revoke
         else:
             kv.check_shard(request.shard, self.shard_map.shards)
-            serve = self.router.leases
-        self.proposer.check_no_split_restore()
-        return await serve(request, context)
 
     async def _renew(self, request: kv_pb2.RenewRequest, context: RequestContext) -> kv_pb2.RenewResponse:
         """Serve a renewal within its caller's own limit, regardless of other load (invariant 21)."""

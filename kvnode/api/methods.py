@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final, TypeAlias
 
 from google.protobuf.message import DecodeError
 
@@ -24,6 +24,24 @@ from kvnode.codec.messages import (
 )
 from kvnode.errors import InvalidRequest, KeyspaceError
 from kvnode.shard.keyspace.kinds import is_logged
+
+LeaseRequest: TypeAlias = (
+    kv_pb2.GrantRequest | kv_pb2.RenewRequest | kv_pb2.RevokeRequest | kv_pb2.LeasesRequest
+)
+KvRequest: TypeAlias = (
+    PutRequest
+    | GetRequest
+    | DeleteRequest
+    | DeletePrefixRequest
+    | IncrementRequest
+    | RangeRequest
+    | BatchRequest
+    | TxnRequest
+    | KeyspaceRequest
+    | kv_pb2.OperationRequest
+    | LeaseRequest
+)
+"""A request that `KvService` serves."""
 
 KEYSPACES_SERVICE: Final = "kvapi.v1.Keyspaces"
 _KEYSPACES_PATH: Final = f"/{KEYSPACES_SERVICE}/"
@@ -47,7 +65,9 @@ def request_size_bytes_max(path: str) -> int:
 class Method:
     """A unary method that `KvService` serves."""
 
-    def __init__(self, name: str, decode: Callable[[bytes, int], Any], service: str = "kvapi.v1.KV") -> None:
+    def __init__(
+        self, name: str, decode: Callable[[bytes, int], KvRequest], service: str = "kvapi.v1.KV"
+    ) -> None:
         self.name = name
         self.service = service
         self.path = f"/{service}/{name}"
@@ -65,7 +85,7 @@ class Method:
         method.label = label
         return method
 
-    def parse(self, message: bytes) -> Any:
+    def parse(self, message: bytes) -> KvRequest:
         """Return the request. Raise `InvalidRequest` if it is malformed or too large."""
         if len(message) > self._size_bytes_max:
             size = f"has {len(message)} bytes, but the limit is {self._size_bytes_max}"
@@ -93,7 +113,7 @@ class Method:
             raise InvalidRequest("request", f"cannot be parsed: {error}") from None
 
 
-def _with_library(name: str, request_class: Any) -> Method:
+def _with_library(name: str, request_class: type[kv_pb2.OperationRequest | LeaseRequest]) -> Method:
     return Method(name, lambda message, parts_max: protobuf.parse(request_class, message, parts_max))
 
 
@@ -121,7 +141,7 @@ KEYSPACE_METHODS: Final = (
 )
 
 
-def may_write(request: Any) -> bool:
+def may_write(request: object) -> bool:
     """Return True if a request to `KvService` can change data."""
     if isinstance(request, KeyspaceRequest):
         return is_logged(request) or request.lease_keep_alive is not None

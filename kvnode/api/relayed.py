@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import TypeVar
 
 from google.protobuf.message import DecodeError
 
@@ -12,20 +12,24 @@ from kvnode import limits
 from kvnode.api import methods
 from kvnode.api.kv_service import KvService
 from kvnode.codec.messages import ReadIndexRequest, ResolveRequest
+from kvnode.codec.protobuf import Message
 from kvnode.errors import InvalidRequest, KvnodeError
 from kvnode.peer.relay_server import Handler, RelayedCall
+from kvnode.protocol.two_phase_commit.messages import Request
 from kvnode.routing.operation import Callback, Operation
 from kvnode.routing.reads import ConfirmReadIndex
 from kvnode.runtime.request_context import RequestContext
 from kvnode.transactions import participants
 from kvnode.types import NodeName, Seconds
 
+M = TypeVar("M", bound=Message)
+
 
 class RelayedMethods:
     """Serves forwarded `KV` requests, read indexes and the steps of two-phase commit."""
 
     def __init__(
-        self, kv: KvService, shards: participants.Participants, validate: Callable[[NodeName, Any], None]
+        self, kv: KvService, shards: participants.Participants, validate: Callable[[NodeName, Request], None]
     ) -> None:
         """Create the handlers. `validate(sender, request)` raises `InvalidRequest` for a faulty request."""
         self._kv = kv
@@ -64,7 +68,7 @@ class RelayedMethods:
         self._kv.serve(method, call, request, len(message), "")
 
     def _read_index(self, call: RelayedCall, message: bytes) -> None:
-        request: ReadIndexRequest = _parse(ReadIndexRequest.decode, message)
+        request = _parse(ReadIndexRequest.decode, message)
         _start(
             ConfirmReadIndex(
                 self._kv.services, RequestContext(self._deadline_of(call), 1), call.sender, request
@@ -72,7 +76,9 @@ class RelayedMethods:
             call,
         )
 
-    def _two_phase_commit(self, decode: Callable[[bytes], Any], call: RelayedCall, message: bytes) -> None:
+    def _two_phase_commit(
+        self, decode: Callable[[bytes], Request], call: RelayedCall, message: bytes
+    ) -> None:
         request = _parse(decode, message)
         self._validate(call.sender, request)
         call.is_urgent = not isinstance(request, ResolveRequest)
@@ -85,19 +91,19 @@ class RelayedMethods:
         return latest if call.deadline is None else min(call.deadline, latest)
 
 
-def _parse(decode: Callable[[bytes], Any], message: bytes) -> Any:
+def _parse(decode: Callable[[bytes], M], message: bytes) -> M:
     try:
         return decode(message)
     except DecodeError as error:
         raise InvalidRequest("request", f"cannot be parsed: {error}") from None
 
 
-def _start(operation: Operation, call: RelayedCall) -> None:
+def _start(operation: Operation[M], call: RelayedCall) -> None:
     call.on_cancel = operation.cancel
     operation.start(Callback(partial(_end, call)))
 
 
-def _end(call: RelayedCall, outcome: Any) -> None:
+def _end(call: RelayedCall, outcome: Message | KvnodeError) -> None:
     if isinstance(outcome, KvnodeError):
         call.fail(outcome)
     else:

@@ -15,12 +15,15 @@ describe an object that takes fifty times as much memory.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, TypeAlias, TypeVar
 
 from google.protobuf.message import DecodeError
+from google.protobuf.message import Message as LibraryMessage
 from librt.strings import BytesWriter, read_i64_le, write_i64_le
 
 from kvnode.codec.errors import TooManyParts
+
+Library = TypeVar("Library", bound=LibraryMessage)
 
 FIXED: Final = 1
 SIZED: Final = 2
@@ -61,7 +64,11 @@ class Message:
         return f"{type(self).__name__}.decode({self.encode()!r})"
 
 
-def parse(library_class: Any, data: bytes, parts_max: int) -> Any:
+AnyMessage: TypeAlias = Message | LibraryMessage
+"""A message of a generated class or of the protobuf library."""
+
+
+def parse(library_class: type[Library], data: bytes, parts_max: int) -> Library:
     """Return a library message. Raise `DecodeError`, which includes `TooManyParts` (see `Reader`)."""
     check_parts(library_class.DESCRIPTOR, data, parts_max)
     return library_class.FromString(data)
@@ -77,7 +84,7 @@ def check_parts(descriptor: Any, data: bytes, parts_max: int) -> None:
         Reader(data, parts_max).skim(descriptor, len(data), 0)
 
 
-def normalize(library_class: Any, data: bytes, parts_max: int) -> bytes:
+def normalize(library_class: type[LibraryMessage], data: bytes, parts_max: int) -> bytes:
     """Return the usual encoding of a message, without unknown fields. Raise the errors of `parse`."""
     message = parse(library_class, data, parts_max)
     message.DiscardUnknownFields()

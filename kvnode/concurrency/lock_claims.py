@@ -184,7 +184,7 @@ class ShardQueue:
         self.wake()
 
     def done(self) -> bool:
-        """Return False, because the queue always wants to be notified. See `runtime.waiters.Waiter`."""
+        """Return False, because the queue always wants to be notified. See `protocol.waiter.Waiter`."""
         return False
 
     def set_result(self, _: object, /) -> None:

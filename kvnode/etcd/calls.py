@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 from librt.strings import BytesWriter
 
@@ -14,17 +13,17 @@ from kvnode.codec import protobuf
 from kvnode.codec.protobuf import UNLIMITED, Reader
 from kvnode.errors import KvnodeError
 from kvnode.etcd.errors import grpc_ending
-from kvnode.observability.rpc import Trailers
+from kvnode.observability.rpc import Metadata, Trailers
 from kvnode.types import Seconds
 
 
-def with_bearer_token(metadata: Any) -> Any:
+def with_bearer_token(metadata: Metadata) -> Metadata:
     """Return the metadata with etcd's token in the form that the authenticator expects.
 
     etcd's clients send the bare token, as `token` or as `authorization`.
     """
     for key, value in metadata:
-        if key == "token" or (key == "authorization" and " " not in value):
+        if isinstance(value, str) and (key == "token" or (key == "authorization" and " " not in value)):
             others = [item for item in metadata if item[0] != "authorization"]
             return (*others, ("authorization", f"Bearer {value}"))
     return metadata

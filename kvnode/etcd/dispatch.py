@@ -14,9 +14,9 @@ from kvnode.etcd.operations import (
     AtReplica,
     KeyspaceWrite,
     LargeReads,
+    LeaseAtLeader,
     NodeWrites,
     ReadKeys,
-    at_leader,
     shard_of,
 )
 from kvnode.routing.operation import Operation, Services
@@ -55,7 +55,7 @@ class KeyspaceOperations:
                 check_operations(request, keyspace.request_limits)
             raise
 
-    def operation_for(self, request: KeyspaceRequest, context: RequestContext) -> Operation:
+    def operation_for(self, request: KeyspaceRequest, context: RequestContext) -> Operation[bytes]:
         """Return the request's operation. Raise a `KvnodeError` if it is invalid."""
         services = self._services
         handlers = self._handlers
@@ -63,7 +63,7 @@ class KeyspaceOperations:
         self._validate(request)
         services.proposer.check_no_split_restore()
         if request.lease_keep_alive is not None:
-            return at_leader(services, context, request, handlers.keep_alive)
+            return LeaseAtLeader(services, context, request, handlers.keep_alive)
         if context.is_renewal:
             raise InvalidRequest("operation", "the method KeepAlive serves only lease_keep_alive")
         if is_logged(request):
@@ -77,7 +77,7 @@ class KeyspaceOperations:
         if request.range is not None or request.txn is not None or request.hash is not None:
             return ReadKeys(services, context, request, _is_linearizable(request), writes, self._large_reads)
         if request.lease_time_to_live is not None:
-            return at_leader(services, context, request, handlers.time_to_live)
+            return LeaseAtLeader(services, context, request, handlers.time_to_live)
         if request.lease_leases is not None:
             return AtReplica(services, context, request, True, writes, handlers.leases)
         if request.changes is not None:

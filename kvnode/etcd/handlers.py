@@ -61,7 +61,7 @@ SMALL_READ_WORK = 100
 
 @dataclass(frozen=True)
 class Handlers:
-    """The coroutines behind `AtReplica` and `AtLeader`. Each returns a serialized `KeyspaceResponse`."""
+    """The coroutines behind `AtReplica` and `LeaseAtLeader`. Each returns a serialized `KeyspaceResponse`."""
 
     router: Router
     lease_handlers: LeaseHandlers
@@ -84,6 +84,7 @@ class Handlers:
             check_migrated_lease(expiry, lease, request)
             granted_s = expiry.leases.active[lease].ttl_ms // 1000
             renewed = await self.lease_handlers.serve(kv_pb2.RenewRequest(leases=[lease]), context)
+            assert isinstance(renewed, kv_pb2.RenewResponse)
             ttl_s = 0 if renewed.ended else granted_s
         header = header_of(replica, keyspace, request.member)
         return KeyspaceResponse(lease=EtcdLeaseResponse(header=header, ID=etcd_id, TTL=ttl_s)).encode()

@@ -10,7 +10,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from kvcommon.keyspaces import prefix_of
 from kvcommon.lease_ids import OWNER_MAX
@@ -20,13 +20,13 @@ from kvnode.codec.protobuf import UNLIMITED, Reader
 from kvnode.errors import KeyspaceError, KvnodeError, OutcomeUnknown, SessionExpired
 from kvnode.etcd import encoding
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
-from kvnode.routing.operation import LAST_ATTEMPT, AtLeader, Operation, Services
+from kvnode.routing.operation import LAST_ATTEMPT, AtLeader, Services
 from kvnode.routing.planner import Read, WaitForWriter
 from kvnode.routing.reads import ShardRead
 from kvnode.routing.retries import Retries
 from kvnode.routing.writes import StrongWrite, reused_request_id
 from kvnode.runtime.request_context import RequestContext
-from kvnode.shard.apply_result import Unfinished
+from kvnode.shard.apply_result import ApplyResult, Unfinished
 from kvnode.shard.client_sessions import TxnResult
 from kvnode.shard.keyspace import commands, deletion
 from kvnode.shard.keyspace.evaluate import Evaluation
@@ -161,7 +161,7 @@ class KeyspaceWrite(StrongWrite):
         """Return the request as a command."""
         return Command(keyspace=self._write, request=self._write.request)
 
-    def on_result(self, replica: Replica, result: Any) -> None:
+    def on_result(self, replica: Replica, result: ApplyResult) -> None:
         """Respond with the entry's result, unless the entry has found a key locked."""
         if type(result) is Locked:
             self.advance()
@@ -239,7 +239,7 @@ class KeyspaceWrite(StrongWrite):
             self._writes.end(self._own_id)
 
 
-class KeyspaceRead(ShardRead):
+class KeyspaceRead(ShardRead[bytes]):
     """A request that any replica serves, after a read index unless the request accepts stale data."""
 
     def __init__(
@@ -269,7 +269,15 @@ class KeyspaceRead(ShardRead):
     def forward_to(self, node: NodeName) -> None:
         """Forward the request."""
         may_wait = self.request.changes is not None and self.request.changes.wait
-        self.forward(self.read.shard, node, METHOD, self.request.encode(), is_write=False, is_parked=may_wait)
+        self.forward(
+            self.read.shard,
+            node,
+            METHOD,
+            self.request.encode(),
+            self.finish,
+            is_write=False,
+            is_parked=may_wait,
+        )
 
 
 class ReadKeys(KeyspaceRead):
@@ -524,18 +532,18 @@ class AtReplica(KeyspaceRead):
         self.wait(partial(self._handler, replica, self.request, self.context), self.finish)
 
 
-def at_leader(
-    services: Services, context: RequestContext, request: KeyspaceRequest, handler: Handler
-) -> Operation:
-    """Return the operation for a repeatable request about a lease. Only the leader knows the lease time."""
-    method = "KeepAlive" if context.is_renewal else METHOD
-    serve = partial(_call, handler, request, context)
-    operation = AtLeader(services, context, shard_of(services, request), method, request.encode(), serve)
-    operation.is_patient = True
-    return operation
+class LeaseAtLeader(AtLeader[bytes]):
+    """A request about a lease, which a coroutine serves. Only the leader knows the lease time."""
 
+    def __init__(
+        self, services: Services, context: RequestContext, request: KeyspaceRequest, handler: Handler
+    ) -> None:
+        method = "KeepAlive" if context.is_renewal else METHOD
+        super().__init__(services, context, shard_of(services, request), method, request.encode())
+        self.is_patient = True
+        self._lease_request = request
+        self._handler = handler
 
-def _call(
-    handler: Handler, request: KeyspaceRequest, context: RequestContext, replica: Replica
-) -> Awaitable[bytes]:
-    return handler(replica, request, context)
+    def serve(self, replica: Replica) -> None:
+        """Start the coroutine."""
+        self.wait(partial(self._handler, replica, self._lease_request, self.context), self.finish)

@@ -19,7 +19,7 @@ from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import TICK, Subsystem
 from kvnode.runtime.space import Space
 from kvnode.runtime.waiters import resolve
-from kvnode.shard.apply_result import Expired
+from kvnode.shard.apply_result import ApplyResult, Expired
 from kvnode.shard.replica import Replica
 from kvnode.types import Seconds, Shard
 
@@ -41,8 +41,9 @@ class RenewalBatch:
         """Return True if the entry has a result."""
         return self.is_done
 
-    def set_result(self, outcome: Expired | KvnodeError, /) -> None:
+    def set_result(self, outcome: ApplyResult, /) -> None:
         """Pass the entry's result or error to all waiting renewals."""
+        assert isinstance(outcome, Expired | KvnodeError)
         self.is_done = True
         self.resume_at = outcome.resume_at if isinstance(outcome, Expired) else b""
         for future in self.waiting:

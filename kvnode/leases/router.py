@@ -7,7 +7,9 @@ from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, TypeVar
+from typing import TypeVar
+
+from google.protobuf.message import Message as LibraryMessage
 
 from kvapi.v1 import kv_pb2
 from kvcommon.lease_ids import shard_of_lease
@@ -16,11 +18,12 @@ from kvnode.codec.messages import Command, GrantCommand, RevokeCommand
 from kvnode.errors import CorruptRow, KvnodeError, OutcomeUnknown, Overloaded
 from kvnode.leases.lessor import Lessor
 from kvnode.observability.stages import REPLY, SHARD_READS, WAL_QUEUE
-from kvnode.routing.operation import AtLeader, Services
+from kvnode.routing.coroutines import propose, result_of
+from kvnode.routing.operation import FindLeader, Services
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.space import Space
 from kvnode.runtime.timeouts import wait_for_outcome
-from kvnode.shard.apply_result import Granted
+from kvnode.shard.apply_result import Expired, Granted
 from kvnode.shard.budget import read_cost
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import DATA
@@ -30,8 +33,9 @@ KEYS_LISTED = 4
 SORTED_PER_UNIT = 10
 """Sorting this many lease ids takes about as long as reading one row."""
 FLUSH_POLL_INTERVAL: Seconds = 0.05
+Request = TypeVar("Request", bound=LibraryMessage)
 T = TypeVar("T")
-Serve = Callable[[Replica, Any, RequestContext], Awaitable[T]]
+Serve = Callable[[Replica, Request, RequestContext], Awaitable[T]]
 
 
 @dataclass(eq=False, repr=False)
@@ -47,26 +51,23 @@ class LeaseRouter:
         self.router = self.services.router
         self.local = self.services.local
 
-    async def _at_leader(self, shard: Shard, serve: Serve[T], request: Any, context: RequestContext) -> T:
+    async def _at_leader(
+        self, shard: Shard, serve: Serve[Request, T], request: Request, context: RequestContext
+    ) -> T:
         method = type(request).__name__.removesuffix("Request")
-        operation = AtLeader(self.services, context, shard, method, request.SerializeToString())
+        operation = FindLeader(self.services, context, shard, method, request.SerializeToString())
         operation.is_write = not isinstance(request, kv_pb2.LeasesRequest)
-        found: asyncio.Future[Replica | bytes] = self.local.driver.loop.create_future()
-        operation.start(found)
         try:
-            outcome = await found
+            outcome = await result_of(operation)
             if isinstance(outcome, bytes):
                 response: T = getattr(kv_pb2, f"{method}Response").FromString(outcome)
                 return response
             return await serve(outcome, request, context)
         except KvnodeError as error:
             raise operation.final_error(error) from None
-        finally:
-            operation.cancel()
-            del found  # Its error's traceback refers to this frame, which would be a reference cycle.
 
     async def _at_leaders(
-        self, requests: Mapping[Shard, Any], serve: Serve[T], context: RequestContext
+        self, requests: Mapping[Shard, Request], serve: Serve[Request, T], context: RequestContext
     ) -> list[T]:
         if len(requests) == 1:
             # Another task would delay a renewal by a loop iteration, in which its lease could expire.
@@ -92,7 +93,7 @@ class LeaseRouter:
         self, replica: Replica, request: kv_pb2.GrantRequest, context: RequestContext
     ) -> kv_pb2.GrantResponse:
         grant = GrantCommand(ttl_ms=request.ttl_ms, shard=replica.shard, owner=request.owner)
-        granted = await self.local.propose(replica, Command(grant=grant), context)
+        granted = await propose(self.services, replica, Command(grant=grant), context)
         assert isinstance(granted, Granted)
         served = self.local.served(replica, STRONG)
         return kv_pb2.GrantResponse(
@@ -193,18 +194,22 @@ class LeaseRouter:
         command = Command(
             revoke=RevokeCommand(lease=request.lease, allowed_prefixes=list(request.allowed_prefixes))
         )
-        await self._wait_for_flush(context)
-        outcome: Any = await self.local.propose(replica, command, context)
+        outcome = await self._revoke_once(replica, command, context)
         found = not outcome.unknown
         try:
             while outcome.is_full:
-                await self._wait_for_flush(context)
-                outcome = await self.local.propose(replica, command, context)
+                outcome = await self._revoke_once(replica, command, context)
         except KvnodeError as error:
             raise OutcomeUnknown(
                 f"lease {request.lease} was revoked, but its keys are still being deleted: {error}"
             ) from error
         return kv_pb2.RevokeResponse(found=found, served=self.local.served(replica, STRONG))
+
+    async def _revoke_once(self, replica: Replica, command: Command, context: RequestContext) -> Expired:
+        await self._wait_for_flush(context)
+        outcome = await propose(self.services, replica, command, context)
+        assert isinstance(outcome, Expired)
+        return outcome
 
     async def _wait_for_flush(self, context: RequestContext) -> None:
         """Wait while more deletes could make the next flush too large to fit.

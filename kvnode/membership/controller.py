@@ -44,8 +44,9 @@ from kvnode.protocol.placement.cluster_map import (
 from kvnode.protocol.placement.rebalancer import next_moves
 from kvnode.protocol.raft import leader
 from kvnode.protocol.two_phase_commit.messages import NotSent
+from kvnode.routing.coroutines import propose
 from kvnode.routing.leader_client import LeaderClient
-from kvnode.routing.local_replicas import LocalReplicas
+from kvnode.routing.operation import Services
 from kvnode.routing.proposer import Proposer
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import Subsystem
@@ -84,12 +85,12 @@ class ClusterMapController(Subsystem):
     bootstrap_settings: str
     _: KW_ONLY
     driver: Driver
-    local: LocalReplicas
+    services: Services
     proposer: Proposer
     headers: PeerHeaders
     transport: Transport
     detector: FailureDetector
-    leaders: LeaderClient
+    leaders: LeaderClient[members_pb2.ChangeRequest, members_pb2.ChangeResponse]
     wall_ms: Callable[[], int]
     """Returns Unix milliseconds. The HLC is unsuitable, because it stays ahead after a clock error."""
     refusing: Callable[[], Collection[NodeName]]
@@ -150,7 +151,7 @@ class ClusterMapController(Subsystem):
             for name in refusing:
                 self._peer_epochs.pop(name, None)
             self._broadcast()
-        replica = self.local.replicas.get(0)
+        replica = self.services.local.replicas.get(0)
         if replica is None:
             return
         self._adopt_applied(replica)
@@ -177,7 +178,7 @@ class ClusterMapController(Subsystem):
     @property
     def _is_leader(self) -> bool:
         """True if this node leads shard 0 and has applied every committed map."""
-        replica = self.local.replicas.get(0)
+        replica = self.services.local.replicas.get(0)
         return (
             replica is not None
             and replica.takes_proposals
@@ -346,8 +347,7 @@ class ClusterMapController(Subsystem):
         self, request: members_pb2.ChangeRequest, until: Seconds
     ) -> members_pb2.ChangeResponse:
         """Send a change to the leader of shard 0. Raise `NotSent` or `InDoubt` if none answers by `until`."""
-        response: members_pb2.ChangeResponse = await self.leaders.ask(0, request, until)
-        return response
+        return await self.leaders.ask(0, request, until)
 
     def _request_in_background(self, label: str, request: members_pb2.ChangeRequest) -> None:
         """Send a change in the background unless one with this label is in flight. Callers must retry."""
@@ -378,7 +378,7 @@ class ClusterMapController(Subsystem):
             ChangeRefused: The change is invalid or unsafe.
         """
         if not self._is_leader:
-            replica = self.local.replicas.get(0)
+            replica = self.services.local.replicas.get(0)
             current = replica.raft.leader if replica else self.map.shards[0].now.voters[0]
             raise NotLeader(
                 f"{self.headers.me} does not lead shard 0", shard=0, leader="", leader_name=current
@@ -506,7 +506,7 @@ class ClusterMapController(Subsystem):
         until = self._loop.time() + CHANGE_TIMEOUT
         async with self._changing:
             while True:
-                replica = self.local.replicas.get(0)
+                replica = self.services.local.replicas.get(0)
                 if replica is None or not self._is_leader:
                     raise NoLeader(f"{self.headers.me} no longer leads shard 0; try again", shard=0)
                 current = replica.machine.placement.cluster_map or self.map
@@ -516,7 +516,7 @@ class ClusterMapController(Subsystem):
                 command = Command(
                     cluster=members_pb2.ClusterCommand(expected_epoch=current.epoch, map=next_map)
                 )
-                result = await self.local.propose(replica, command, RequestContext(until, 0))
+                result = await propose(self.services, replica, command, RequestContext(until, 0))
                 if not isinstance(result, MapChanged):
                     raise Unavailable("shard 0 did not apply the new cluster map; try again")
                 self._adopt_applied(replica)

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import asyncio
 import random
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Final
 
 from kvcommon.keyspaces import prefix_of
 from kvnode import rules
@@ -34,7 +35,7 @@ from kvnode.codec.messages import (
     RangeRequest,
     TxnRequest,
 )
-from kvnode.codec.protobuf import UNLIMITED, Reader
+from kvnode.codec.protobuf import UNLIMITED, AnyMessage, Message, Reader
 from kvnode.errors import CompareFailed, KvnodeError
 from kvnode.observability.key_sample import Event, KeySample
 from kvnode.protocol.two_phase_commit.locks import Interval
@@ -90,7 +91,7 @@ class Activity:
 
     # ---- accesses ------------------------------------------------------------------------------------------
 
-    def on_request(self, request: Any, user: str) -> None:
+    def on_request(self, request: AnyMessage, user: str) -> None:
         """Count the keys of a client's request, which is authorized but not validated yet.
 
         A transaction counts its comparisons as reads, and the operations of both branches.
@@ -130,7 +131,7 @@ class Activity:
                 request = item.request_put or item.request_range or item.request_delete_range
                 self._add_access(request, keyspace, user)
 
-    def _add_access(self, request: Any, keyspace: str, user: str) -> None:
+    def _add_access(self, request: AnyMessage | None, keyspace: str, user: str) -> None:
         target = _target_of(request, keyspace)
         if target is not None:
             key, is_prefix = target
@@ -139,7 +140,7 @@ class Activity:
 
     # ---- contention ----------------------------------------------------------------------------------------
 
-    def on_response(self, request: Any, response: bytes, user: str) -> None:
+    def on_response(self, request: AnyMessage, response: bytes, user: str) -> None:
         """Count a failed comparison for each compared key of a transaction that has not succeeded."""
         if not self.is_on:
             return
@@ -150,7 +151,7 @@ class Activity:
             if not _has_succeeded_in_keyspace(response):
                 self._count_together(FAILED_COMPARE, request.txn.compare, request.keyspace, user)
 
-    def on_error(self, request: Any, error: KvnodeError, user: str) -> None:
+    def on_error(self, request: AnyMessage | None, error: KvnodeError, user: str) -> None:
         """Count a failed comparison if that is why a client's put or delete has failed."""
         if self.is_on and error.reason == CompareFailed.reason:
             self._count_together(FAILED_COMPARE, [request], "", user)
@@ -158,7 +159,9 @@ class Activity:
     def on_abort(self, txn: TxnRequest, user: str | None) -> None:
         """Count a conflict for each key of a transaction whose attempt another transaction has aborted."""
         if self.is_on:
-            requests: list[Any] = [_request_of(operation) for operation in txn.then + txn.otherwise]
+            requests: list[Message | None] = [
+                _request_of(operation) for operation in txn.then + txn.otherwise
+            ]
             requests.extend(txn.compare)
             self._count_together(CONFLICT, requests, "", user)
 
@@ -173,7 +176,9 @@ class Activity:
             key = keys if isinstance(keys, bytes) else covering_prefix(keys.start, keys.end or b"")
             self.contention.add(Event(LOCK_WAIT, key, not isinstance(keys, bytes), user, len(key)))
 
-    def _count_together(self, kind: int, requests: list[Any], keyspace: str, user: str | None) -> None:
+    def _count_together(
+        self, kind: int, requests: Sequence[AnyMessage | None], keyspace: str, user: str | None
+    ) -> None:
         """Count one event for each distinct key of the requests, any of which may have caused it."""
         targets: dict[Target, None] = {}
         for request in requests:
@@ -189,13 +194,13 @@ class Activity:
                 self.contention.add(Event(kind, key, is_prefix, user, shared_size))
 
 
-def _request_of(operation: BatchOperation) -> Any:
+def _request_of(operation: BatchOperation) -> Message | None:
     return operation.put or operation.get or operation.delete or operation.increment or operation.range
 
 
-def _conditions_of(txn: TxnRequest) -> list[Any]:
+def _conditions_of(txn: TxnRequest) -> list[Message]:
     """Return the comparisons of a transaction, and the increments whose bounds act as comparisons."""
-    conditions: list[Any] = list(txn.compare)
+    conditions: list[Message] = list(txn.compare)
     for operation in txn.then:
         increment = operation.increment
         if increment is not None and (increment.min is not None or increment.max is not None):
@@ -203,7 +208,7 @@ def _conditions_of(txn: TxnRequest) -> list[Any]:
     return conditions
 
 
-def _target_of(request: Any, keyspace: str) -> Target | None:
+def _target_of(request: AnyMessage | None, keyspace: str) -> Target | None:
     """Return the native key or prefix of an operation or a comparison, or None if it has none."""
     if isinstance(request, (PutRequest, GetRequest, DeleteRequest, IncrementRequest, Compare)):
         return request.key or request.key_text.encode(), False

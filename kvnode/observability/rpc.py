@@ -26,6 +26,7 @@ from kvnode.observability.tracing import Tracing
 
 TIMING: Final = "x-kvnode-timing"
 
+Metadata = Iterable[tuple[str, str | bytes]]
 Trailers = tuple[tuple[str, str], ...]
 
 
@@ -42,7 +43,7 @@ class Headers:
         return span_context_of(self.traceparent, self.tracestate)
 
 
-def headers_of(metadata: Iterable[tuple[str, str | bytes]] | None) -> Headers:
+def headers_of(metadata: Metadata | None) -> Headers:
     """Extract the `Headers` from a call's metadata in one pass."""
     headers = Headers()
     for key, value in metadata or ():

@@ -9,7 +9,7 @@ histograms and spans.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from kvcommon.key_text import abbreviate
 from kvnode.observability.span_context import NOT_SAMPLED, SpanContext, child_of, root, traceparent_of
@@ -59,7 +59,8 @@ REPLY: Final = "reply"
 
 Clock = Callable[[], float]
 """The stage clock, in monotonic seconds. A real node uses `time.perf_counter`."""
-Attributes = Mapping[str, Any]
+AttributeValue = str | bool | int | float
+Attributes = Mapping[str, AttributeValue]
 
 
 class Stage:
@@ -164,7 +165,7 @@ class Timeline:
         """The number of times that the request was forwarded before it reached this node."""
         self.shard: int | None = None
         self.parallel_spans: list[ParallelSpan] | None = None
-        self.attributes: dict[str, Any] | None = None
+        self.attributes: dict[str, AttributeValue] | None = None
         """Additional attributes for the request's span."""
         self.peer: str | None = None
         """The caller's address in gRPC's format, or None if the request is not a call of its own."""
@@ -309,7 +310,7 @@ class Timeline:
         self.set_attribute("kvnode.hot_key", abbreviate(key).decode(errors="replace"))
         self.set_attribute("kvnode.hot_key.waiting", count)
 
-    def set_attribute(self, name: str, value: Any) -> None:
+    def set_attribute(self, name: str, value: AttributeValue) -> None:
         """Set an attribute of the request's span."""
         if self.attributes is None:
             self.attributes = {}
@@ -344,7 +345,7 @@ class _Untimed(Timeline):
     def record_eventual_write(self, times: WalTimings, shard: Shard, sequence: int) -> None:
         """Do nothing."""
 
-    def set_attribute(self, name: str, value: Any) -> None:
+    def set_attribute(self, name: str, value: AttributeValue) -> None:
         """Do nothing."""
 
     @property

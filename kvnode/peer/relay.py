@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from kvnode import limits
 from kvnode.codec.messages import RelayCall, RelayRequest, RelayResponse, RelayResult
@@ -35,8 +35,9 @@ READ_METHODS: Final = frozenset({"ReadIndex", "Collect"})
 """The calls from whose responses this node serves a client's read."""
 NO_SHARD: Final = -1
 
-OnOutcome = Callable[[Any], None]
-"""A callback that receives the serialized response, the peer's `KvnodeError`, or `PeerUnreachable`."""
+Outcome = bytes | BaseException
+"""The serialized response, the peer's `KvnodeError`, `PeerUnreachable`, or the error of fetching a map."""
+OnOutcome = Callable[[Outcome], None]
 
 
 class PeerCall(Expiring):
@@ -64,7 +65,7 @@ class PeerCall(Expiring):
                 self.fetch.cancel()
                 self.fetch = None
 
-    def finish(self, outcome: object) -> None:
+    def finish(self, outcome: Outcome) -> None:
         """Pass the outcome to the callback, unless the call has ended."""
         callback = self._callback
         self.cancel()
@@ -159,7 +160,7 @@ class Relay:
                     reason = f"another node took over shard {call.shard} before {lane.peer} responded"
                     call.finish(PeerUnreachable(reason, refused=not call.is_sent))
 
-    def fetch_map_for(self, call: PeerCall, epoch: int, outcome: object) -> None:
+    def fetch_map_for(self, call: PeerCall, epoch: int, outcome: Outcome) -> None:
         """Finish a call once this node has the peer's map. If the call ends first, the fetch is cancelled."""
         fetch = partial(self._fetch_map, call.lane.peer, epoch)
         call.fetch = self.loop.create_task(deliver(fetch, partial(_on_map_fetched, call, outcome)))
@@ -321,10 +322,10 @@ class _Lane:
             call.finish(PeerUnreachable(reason, refused=is_refused, lost=not is_refused))
 
 
-def _outcome_of(result: RelayResult) -> object:
+def _outcome_of(result: RelayResult) -> Outcome:
     return from_operation_error(result.error) if result.error is not None else result.response or b""
 
 
-def _on_map_fetched(call: PeerCall, outcome: object, fetched: object) -> None:
+def _on_map_fetched(call: PeerCall, outcome: Outcome, fetched: BaseException | None) -> None:
     call.fetch = None
     call.finish(fetched if isinstance(fetched, BaseException) else outcome)

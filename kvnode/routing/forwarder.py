@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Any
 
 from kvnode import limits
 from kvnode.errors import DeadlineExpired, KvnodeError, NoLeader, NotLeader, OutcomeUnknown
 from kvnode.observability.stages import FORWARD, REPLY
-from kvnode.peer.relay import NO_SHARD, PeerCall, Relay
+from kvnode.peer.relay import NO_SHARD, OnOutcome, Outcome, PeerCall, Relay
 from kvnode.peer.transport import PeerUnreachable
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.deadlines import Deadlines, Expiring
@@ -35,7 +34,7 @@ class ForwardedRequest(Expiring):
         method: str,
         request: bytes,
         context: RequestContext,
-        callback: Callable[[Any], None],
+        callback: OnOutcome,
         is_write: bool,
     ) -> None:
         super().__init__(context.deadline)
@@ -49,7 +48,7 @@ class ForwardedRequest(Expiring):
         self.window: _Window | None = None
         self.call: PeerCall | None = None
         self._forwarder = forwarder
-        self._callback: Callable[[Any], None] | None = callback
+        self._callback: OnOutcome | None = callback
 
     def cancel(self) -> None:
         """Stop waiting for the response. A write may still take effect."""
@@ -65,7 +64,7 @@ class ForwardedRequest(Expiring):
             )
         )
 
-    def finish(self, outcome: Any) -> None:
+    def finish(self, outcome: Outcome) -> None:
         """Pass the response or the error to the callback."""
         callback = self._callback
         self.cancel()
@@ -113,7 +112,7 @@ class Forwarder:
         method: str,
         request: bytes,
         context: RequestContext,
-        callback: Callable[[Any], None],
+        callback: OnOutcome,
         *,
         is_write: bool,
         is_parked: bool = False,

@@ -11,8 +11,9 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
+from typing import Generic, TypeVar
 
+from kvapi.v1.members_pb2 import ChangeRequest, ChangeResponse
 from kvnode.errors import (
     DeadlineExpired,
     KvnodeError,
@@ -27,28 +28,32 @@ from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.two_phase_commit.messages import InDoubt, NotSent
 from kvnode.routing.retries import Retries
 from kvnode.routing.shard_map import ShardMap
-from kvnode.runtime.tasks import deliver
+from kvnode.runtime.tasks import Step, deliver
 from kvnode.types import NodeName, Seconds, Shard
 
 ATTEMPT_TIMEOUT: Seconds = 2.0
 """The timeout of one attempt. A leader that takes longer may be frozen and may already have a successor."""
 
 
-Send = Callable[[NodeName, Any, Seconds, SpanContext | None, Callable[[Any], None]], Any]
+Request = TypeVar("Request")
+Response = TypeVar("Response")
+Send = Callable[
+    [NodeName, Request, Seconds, SpanContext | None, Callable[[Response | BaseException], None]], Step
+]
 """Starts one attempt: `send(node, request, deadline, span, callback)`. The node may be this node.
 
-It returns an object with a method `cancel`. The callback receives the response or an exception.
+The callback receives the response or an exception.
 """
 
 
-class LeaderClient:
+class LeaderClient(Generic[Request, Response]):
     """Finds the leader of a shard and calls it."""
 
     def __init__(
         self,
         shard_map: ShardMap,
         leader_of: Callable[[Shard], NodeName],
-        send: Send,
+        send: Send[Request, Response],
         loop: asyncio.AbstractEventLoop,
         rng: random.Random,
     ) -> None:
@@ -62,11 +67,11 @@ class LeaderClient:
     def call(
         self,
         shard: Shard,
-        request: Any,
+        request: Request,
         until: Seconds,
-        callback: Callable[[Any], None],
+        callback: Callable[[Response | BaseException], None],
         span: SpanContext | None = None,
-    ) -> LeaderCall:
+    ) -> LeaderCall[Request, Response]:
         """Send the request to the shard's leader. `callback` runs later, and receives one of these outcomes.
 
         - The response.
@@ -78,11 +83,11 @@ class LeaderClient:
         call.attempt()
         return call
 
-    def ask(self, shard: Shard, request: Any, until: Seconds) -> asyncio.Future[Any]:
+    def ask(self, shard: Shard, request: Request, until: Seconds) -> asyncio.Future[Response]:
         """Return a future for the outcome of `call`. Cancelling the future cancels the call."""
         if shard >= self._map.shards:  # The number may come from a peer's response.
             raise StaleShardMap(f"there is no shard {shard}; the cluster has {self._map.shards}", shard=shard)
-        future: asyncio.Future[Any] = self.loop.create_future()
+        future: asyncio.Future[Response] = self.loop.create_future()
         call = self.call(shard, request, until, partial(_complete, future), CURRENT_SPAN.get())
         future.add_done_callback(lambda _: call.cancel())
         return future
@@ -107,25 +112,25 @@ class LeaderClient:
             self._hints.pop(shard, None)
 
 
-class LeaderCall:
+class LeaderCall(Generic[Request, Response]):
     """One request, through all of its attempts."""
 
     def __init__(
         self,
-        client: LeaderClient,
+        client: LeaderClient[Request, Response],
         shard: Shard,
-        request: Any,
+        request: Request,
         until: Seconds,
-        callback: Callable[[Any], None],
+        callback: Callable[[Response | BaseException], None],
         span: SpanContext | None,
     ) -> None:
         self._client = client
         self._shard = shard
         self._request = request
         self._until = until
-        self._callback: Callable[[Any], None] | None = callback
+        self._callback: Callable[[Response | BaseException], None] | None = callback
         self._span = span
-        self._step: Any = None
+        self._step: Step | None = None
         """The attempt or the timer in progress."""
         self._is_sending = False
         self._node: NodeName = ""
@@ -145,7 +150,7 @@ class LeaderCall:
         if step is not None:
             step.cancel()
 
-    def finish(self, outcome: Any) -> None:
+    def finish(self, outcome: Response | BaseException) -> None:
         """End the call with this outcome, unless it has ended."""
         callback = self._callback
         self.cancel()
@@ -176,7 +181,7 @@ class LeaderCall:
         self._step = client.send(self._node, self._request, deadline, self._span, self._on_outcome)
         self._is_sending = False
 
-    def _on_outcome(self, outcome: Any) -> None:
+    def _on_outcome(self, outcome: Response | BaseException) -> None:
         if (
             self._is_sending
         ):  # A local handler has responded at once, but the caller expects a later callback.
@@ -212,7 +217,7 @@ def is_retried(error: KvnodeError) -> bool:
     return error.transient or isinstance(error, (Overloaded, DeadlineExpired))
 
 
-def _complete(future: asyncio.Future[Any], outcome: Any) -> None:
+def _complete(future: asyncio.Future[Response], outcome: Response | BaseException) -> None:
     if future.done():
         return
     if isinstance(outcome, BaseException):
@@ -223,18 +228,18 @@ def _complete(future: asyncio.Future[Any], outcome: Any) -> None:
 
 def send_in_task(
     me: NodeName,
-    handle: Callable[[Any, Seconds], Awaitable[Any]],
+    handle: Callable[[ChangeRequest, Seconds], Awaitable[ChangeResponse]],
     transport: Transport,
     loop: asyncio.AbstractEventLoop,
-) -> Send:
-    """Return a `Send` for a unary peer RPC. `handle(request, deadline)` serves it on this node."""
+) -> Send[ChangeRequest, ChangeResponse]:
+    """Return the `Send` for map changes. `handle(request, deadline)` serves it on this node."""
 
     def send(
         node: NodeName,
-        request: Any,
+        request: ChangeRequest,
         deadline: Seconds,
         span: SpanContext | None,
-        callback: Callable[[Any], None],
+        callback: Callable[[ChangeResponse | BaseException], None],
     ) -> asyncio.Task[None]:
         if node == me:
             return loop.create_task(deliver(partial(handle, request, deadline), callback))

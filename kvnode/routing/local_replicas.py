@@ -1,7 +1,7 @@
 """The waits on this node's replicas that run in tasks, and the errors for waits that reach their deadline.
 
 Operations use the waits for acknowledgements and sessions. Subsystems that are written as coroutines, such as
-leases and backups, also propose and read through this module.
+leases and backups, also read through this module.
 """
 
 from __future__ import annotations
@@ -12,11 +12,10 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 
 from kvapi.v1 import kv_pb2
-from kvnode.codec.messages import Command, SessionPosition
+from kvnode.codec.messages import SessionPosition
 from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.errors import (
     DeadlineExpired,
-    KeyspaceError,
     KvnodeError,
     NoLeader,
     OutcomeUnknown,
@@ -32,7 +31,6 @@ from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.timeouts import Timer, wait_for_change, wait_for_outcome
 from kvnode.runtime.waiters import resolve
-from kvnode.shard.apply_result import ApplyResult
 from kvnode.shard.replica import Replica
 from kvnode.shard.waiters import ShardWaiters
 from kvnode.types import Index, NodeName, Seconds, Shard
@@ -65,7 +63,6 @@ class LocalReplicas(Subsystem):
     """Returns the peers that this node cannot call although other nodes can."""
 
     def __post_init__(self) -> None:
-        self._times = self.driver.times
         self._loop = self.driver.loop
         self._ack_waiters: dict[Shard, list[tuple[int, int, asyncio.Future[int]]]] = {}
 
@@ -95,24 +92,6 @@ class LocalReplicas(Subsystem):
             self.driver.wake(shard)
 
     # ---- strong --------------------------------------------------------------------------------------------
-
-    async def propose(self, replica: Replica, command: Command, context: RequestContext) -> ApplyResult:
-        """Propose a command on this leader and return its result once it is applied."""
-        self._check_deadline(context)
-        future = self._loop.create_future()
-        try:
-            index = self.proposer.propose(replica, command, future, context.timeline)
-        except KeyspaceError:  # See `Operation.propose`.
-            await self.read_barrier(replica, self.me, context)
-            self.check_hosted(replica)
-            index = self.proposer.propose(replica, command, future, context.timeline)
-        try:
-            result: ApplyResult = await wait_for_outcome(
-                future, context.deadline, lambda: self.write_timeout_error(replica)
-            )
-            return result
-        finally:
-            context.timeline.record_proposal(self._times, replica.shard, index)
 
     def unreachable_voters(self, replica: Replica) -> list[NodeName]:
         """Return the shard's other voters that the failure detector suspects."""
@@ -145,7 +124,7 @@ class LocalReplicas(Subsystem):
         self._check_deadline(context)
         context.timeline.shard = replica.shard
         context.timeline.enter(READ_INDEX)
-        future = self._loop.create_future()
+        future: asyncio.Future[Index] = self._loop.create_future()
         self.read_indexes.request(replica, leader_name, future, context.deadline)
         try:
             applied: Index = await wait_for_outcome(

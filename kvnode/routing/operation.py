@@ -19,9 +19,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final, Generic, TypeVar
 
 import structlog
+from google.protobuf.message import Message as LibraryMessage
 
 from kvnode import limits
 from kvnode.codec.messages import Command, RequestId
@@ -39,7 +40,8 @@ from kvnode.errors import (
 from kvnode.invariant import InvariantViolated
 from kvnode.observability.activity import Activity
 from kvnode.observability.stages import ADMISSION, DISK_READ, LEADER_WAIT, READ_INDEX, REPLY
-from kvnode.protocol.eventual.write import Ttl
+from kvnode.protocol.eventual.write import Ttl, Write
+from kvnode.protocol.waiter import Waiter
 from kvnode.routing.forwarder import Forwarder
 from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.routing.planner import Forward, Planner, Serve, WaitForLeader
@@ -53,15 +55,19 @@ from kvnode.runtime.deadlines import Deadlines, Expiring
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.prefetch import Prefetch, Prefetcher
 from kvnode.runtime.request_context import RequestContext
-from kvnode.runtime.tasks import deliver
+from kvnode.runtime.tasks import Step, deliver
 from kvnode.runtime.waiters import resolve
 from kvnode.runtime.work_queue import WorkQueue
+from kvnode.shard.apply_result import ApplyResult
 from kvnode.shard.client_sessions import answer_to_retry
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import RowSet
 from kvnode.types import Change, Index, NodeName, Seconds, Shard
 
 logger = structlog.get_logger(__name__)
+
+R = TypeVar("R")
+T = TypeVar("T")
 
 DEADLINE_TOLERANCE: Final[Seconds] = 0.05
 """A cancellation this close to the deadline counts as a timeout, because timers are imprecise."""
@@ -116,8 +122,8 @@ class Services:
         self.activity = activity
 
 
-class Operation(Expiring):
-    """A request, or a part of one, that is in progress.
+class Operation(Expiring, Generic[R]):
+    """A request, or a part of one, that is in progress. `R` is the type of its result.
 
     A subclass implements `advance`, which starts one step or calls `finish`. Its methods may raise a
     `KvnodeError`, which fails the operation. An operation is the `Waiter` of its own steps.
@@ -127,10 +133,11 @@ class Operation(Expiring):
         super().__init__(context.deadline)
         self.services = services
         self.context = context
-        self._responder: Any = None
+        self._responder: Waiter[R] | None = None
         self._is_done = False
-        self._step: Any = None
-        """The task, forwarded request or other operation in progress. It has a method `cancel`."""
+        self._step: Step | None = None
+        """The task, forwarded request or other operation in progress."""
+        self._after_forward: Callable[[bytes], None] | None = None
         self._replica: Replica | None = None
         """The replica from which a reply is expected."""
         self._awaited = 0
@@ -150,8 +157,8 @@ class Operation(Expiring):
 
     # ---- for the owner -------------------------------------------------------------------------------------
 
-    def start(self, responder: Any) -> None:
-        """Begin. `responder` is the `Waiter` for the result, and may be completed before this returns."""
+    def start(self, responder: Waiter[R]) -> None:
+        """Begin. `responder` receives the result, and may be completed before this returns."""
         self._responder = responder
         try:
             self.advance()
@@ -168,18 +175,22 @@ class Operation(Expiring):
         """Plan the next step and start it."""
         raise NotImplementedError
 
-    def on_result(self, replica: Replica, result: Any) -> None:
-        """Handle the result of `propose`, `accept_eventual` or `get_read_index`."""
+    def on_result(self, replica: Replica, result: ApplyResult) -> None:
+        """Handle the result of `propose`."""
+        raise NotImplementedError
+
+    def on_accepted(self, replica: Replica, write: Write) -> None:
+        """Handle the result of `accept_eventual`."""
+        raise NotImplementedError
+
+    def on_read_index(self, replica: Replica, index: Index) -> None:
+        """Handle the result of `get_read_index`."""
         raise NotImplementedError
 
     def on_error(self, replica: Replica, error: KvnodeError) -> None:
         """Handle the error of one of those steps."""
         if not self._maybe_retry(error):
             self.fail(error)
-
-    def on_forwarded(self, response: bytes) -> None:
-        """Handle the serialized response to `forward`."""
-        self.finish(response)
 
     def on_end(self, error: BaseException | None) -> None:
         """Release what the operation holds. This runs once, before the responder is completed."""
@@ -225,11 +236,12 @@ class Operation(Expiring):
         to: NodeName,
         method: str,
         request: bytes,
+        then: Callable[[bytes], None],
         *,
         is_write: bool,
         is_parked: bool = False,
     ) -> None:
-        """Forward a serialized request. See `Forwarder.forward`."""
+        """Forward a serialized request, and call `then` with the response. See `Forwarder.forward`."""
         self._step = self.services.forwarder.forward(
             to,
             method,
@@ -240,19 +252,20 @@ class Operation(Expiring):
             is_parked=is_parked,
             shard=shard,
         )
+        self._after_forward = then
 
-    def wait(self, wait: Callable[[], Awaitable[Any]], then: Callable[[Any], None] | None = None) -> None:
+    def wait(self, wait: Callable[[], Awaitable[T]], then: Callable[[T], None] | None = None) -> None:
         """Await `wait()` in a task. Then call `then` with its result, or else `advance`."""
         self.services.driver.hurry()  # A deferred entry may release the lock that this operation waits for.
         self._step = self.services.driver.loop.create_task(deliver(wait, partial(self.resume, then)))
 
-    def defer(self, kind: str, then: Callable[[Any], None] | None = None) -> None:
+    def defer(self, kind: str, then: Callable[[None], None] | None = None) -> None:
         """Wait in the `WorkQueue` behind the user's requests of this kind. Then call `then` or `advance`."""
         if self.has_large_token:
             kind = "large token"  # Cheap requests of the same kind must not wait behind this one.
         self.services.work_queue.defer(self.context.user, kind, partial(self._on_work_turn, then))
 
-    def defers_response(self, then: Callable[[Any], None], result: Any) -> bool:
+    def defers_response(self, then: Callable[[T], None], result: T) -> bool:
         """Return False if the response may be built now. Otherwise call `then(result)` in a later turn.
 
         One commit may complete many writes. They have taken effect, so this wait ignores the deadline.
@@ -263,7 +276,7 @@ class Operation(Expiring):
         work_queue.defer(self.context.user, "response", partial(self.resume, then, result))
         return True
 
-    def _on_work_turn(self, then: Callable[[Any], None] | None) -> None:
+    def _on_work_turn(self, then: Callable[[None], None] | None) -> None:
         if self.services.driver.time() < max(self.deadline, self.context.caller_deadline):
             self.resume(then, None)
         else:
@@ -272,7 +285,7 @@ class Operation(Expiring):
             )
             self.resume(None, error)
 
-    def waits_for_disk(self, rows: dict[Shard, RowSet], then: Callable[[Any], None] | None = None) -> bool:
+    def waits_for_disk(self, rows: dict[Shard, RowSet], then: Callable[[None], None] | None = None) -> bool:
         """Return False if the rows may be read now. Otherwise load them, and then call `then` or `advance`.
 
         Only call this while the prefetcher is cold. The first call after a wait returns False.
@@ -290,7 +303,7 @@ class Operation(Expiring):
         self.context.timeline.enter(DISK_READ)
         return True
 
-    def _on_prefetched(self, then: Callable[[Any], None] | None, until: Seconds) -> None:
+    def _on_prefetched(self, then: Callable[[None], None] | None, until: Seconds) -> None:
         self._has_prefetched = True
         self.context.timeline.enter(ADMISSION if self.is_write else REPLY)
         if self.services.driver.time() < until:
@@ -304,12 +317,12 @@ class Operation(Expiring):
         """Wait until the shard has a leader, and then plan again."""
         self.wait(partial(self.services.router.leader, plan.shard, self.context, plan.for_write))
 
-    def run(self, operation: Operation, then: Callable[[Any], None]) -> None:
+    def run(self, operation: Operation[T], then: Callable[[T], None]) -> None:
         """Run another operation as a step of this one, and call `then` with its result."""
         self._step = operation
         operation.start(Callback(partial(self.resume, then)))
 
-    def resume(self, then: Callable[[Any], None] | None, outcome: Any) -> None:
+    def resume(self, then: Callable[[T], None] | None, outcome: T | BaseException) -> None:
         """Continue after a step with `then(outcome)` or `advance`, or fail if `outcome` is an exception."""
         if self._is_done:
             return
@@ -325,7 +338,7 @@ class Operation(Expiring):
         except (Exception, InvariantViolated) as error:
             self._crash(error)
 
-    def finish(self, result: object) -> None:
+    def finish(self, result: R) -> None:
         """End the operation with its result, which for a request is the serialized response."""
         responder = self._responder
         if self._end(None):
@@ -384,7 +397,7 @@ class Operation(Expiring):
         """Return True if the operation has ended."""
         return self._is_done
 
-    def set_result(self, result: Any, /) -> None:
+    def set_result(self, result: Index | Write | ApplyResult, /) -> None:
         """Continue with a replica's reply."""
         replica = self._replica
         assert replica is not None
@@ -394,15 +407,20 @@ class Operation(Expiring):
             self._has_confirmed = True
             self.resume(None, None)
             return
-        if self._awaited == _READ_INDEX:
+        if isinstance(result, int):
             self.context.timeline.enter(REPLY)
-        elif self._awaited == _EVENTUAL_WRITE:
+        elif isinstance(result, Write):
             self.context.timeline.record_eventual_write(
                 self.services.driver.times, replica.shard, result.sequence
             )
         self._stop_expecting()
         try:
-            self.on_result(replica, result)
+            if isinstance(result, int):
+                self.on_read_index(replica, result)
+            elif isinstance(result, Write):
+                self.on_accepted(replica, result)
+            else:
+                self.on_result(replica, result)
         except (Exception, InvariantViolated) as error:
             self._crash(error)
 
@@ -443,9 +461,11 @@ class Operation(Expiring):
             if self._awaited == _PROPOSAL:
                 self.context.timeline.record_proposal(self.services.driver.times, replica.shard, self._index)
 
-    def _on_forward_ended(self, outcome: Any) -> None:
+    def _on_forward_ended(self, outcome: bytes | BaseException) -> None:
+        then = self._after_forward
+        self._after_forward = None
         if not (isinstance(outcome, KvnodeError) and self._maybe_retry(outcome)):
-            self.resume(self.on_forwarded, outcome)
+            self.resume(then, outcome)
 
     def _maybe_retry(self, error: KvnodeError) -> bool:
         """Plan again after a delay if `routing.retries` allows it. Return True in that case."""
@@ -473,6 +493,7 @@ class Operation(Expiring):
             return False
         self._is_done = True
         self._responder = None
+        self._after_forward = None
         if self._replica is not None:
             self._replica.waiters.forget(self)
             self._stop_expecting()
@@ -498,55 +519,80 @@ class Operation(Expiring):
             self.fail(unexpected(error))
 
 
-class AtLeader(Operation):
-    """A repeatable request that a coroutine serves on the shard's leader.
-
-    The result is the serialized response. Without a `handler`, the result on the leader is its replica, so
-    that a caller which is a coroutine already can serve the request without another task.
-    """
+class Proposal(Operation[ApplyResult]):
+    """One attempt to propose a command on this leader. The result is that of applying it."""
 
     def __init__(
-        self,
-        services: Services,
-        context: RequestContext,
-        shard: Shard,
-        method: str,
-        request: bytes,
-        handler: Callable[[Replica], Awaitable[bytes]] | None = None,
+        self, services: Services, context: RequestContext, replica: Replica, command: Command
+    ) -> None:
+        super().__init__(services, context)
+        self._leader = replica
+        self._command = command
+
+    def advance(self) -> None:
+        """Propose the command."""
+        if self._has_confirmed:
+            self.services.local.check_hosted(self._leader)
+        self.propose(self._leader, self._command)
+
+    def on_result(self, replica: Replica, result: ApplyResult) -> None:
+        """End with the result."""
+        self.finish(result)
+
+    def on_error(self, replica: Replica, error: KvnodeError) -> None:
+        """Leave the retry to the caller."""
+        self.fail(error)
+
+
+class AtLeader(Operation[R | bytes]):
+    """A repeatable request for the shard's leader. On other nodes, the result is the serialized response."""
+
+    def __init__(
+        self, services: Services, context: RequestContext, shard: Shard, method: str, request: bytes
     ) -> None:
         super().__init__(services, context)
         self.is_repeatable = True
         self._shard = shard
         self._method = method
         self._request = request
-        self._handler = handler
+
+    def serve(self, replica: Replica) -> None:
+        """Serve the request on this leader."""
+        raise NotImplementedError
 
     def advance(self) -> None:
         """Serve the request, forward it, or wait for a leader."""
         plan = self.services.planner.plan_write(self._shard)
         if isinstance(plan, Serve):
-            if self._handler is None:
-                self.finish(plan.replica)
-            else:
-                self.wait(partial(self._handler, plan.replica), self.finish)
+            self.serve(plan.replica)
         elif isinstance(plan, Forward):
-            self.forward(self._shard, plan.to, self._method, self._request, is_write=self.is_write)
+            self.forward(
+                self._shard, plan.to, self._method, self._request, self.finish, is_write=self.is_write
+            )
         else:
             assert isinstance(plan, WaitForLeader)
             self.wait_for_leader(plan)
 
 
-class Callback:
+class FindLeader(AtLeader[Replica]):
+    """Ends with the leader's replica, so that a coroutine can serve the request without another task."""
+
+    def serve(self, replica: Replica) -> None:
+        """End with the replica."""
+        self.finish(replica)
+
+
+class Callback(Generic[T]):
     """A `Waiter` that passes its result or exception to a function."""
 
-    def __init__(self, function: Callable[[Any], None]) -> None:
+    def __init__(self, function: Callable[[T | KvnodeError], None]) -> None:
         self._function = function
 
     def done(self) -> bool:
         """Return False, because the function decides whether it still needs the outcome."""
         return False
 
-    def set_result(self, result: Any, /) -> None:
+    def set_result(self, result: T, /) -> None:
         """Call the function with the result."""
         self._function(result)
 
@@ -555,11 +601,11 @@ class Callback:
         self._function(error)
 
 
-class CoroutineOperation(Operation):
+class CoroutineOperation(Operation[bytes]):
     """An operation that only awaits a coroutine, for requests that are too rare to need callbacks."""
 
     def __init__(
-        self, services: Services, context: RequestContext, serve: Callable[[], Awaitable[Any]]
+        self, services: Services, context: RequestContext, serve: Callable[[], Awaitable[LibraryMessage]]
     ) -> None:
         super().__init__(services, context)
         self._serve = serve
@@ -568,7 +614,7 @@ class CoroutineOperation(Operation):
         """Start the coroutine."""
         self.wait(self._serve, self._respond)
 
-    def _respond(self, response: Any) -> None:
+    def _respond(self, response: LibraryMessage) -> None:
         self.finish(response.SerializeToString())
 
 

@@ -6,8 +6,6 @@ key of the page.
 
 from __future__ import annotations
 
-from typing import Any
-
 from kvcommon.hashing import shards_of_prefix
 from kvnode import limits, rules
 from kvnode.codec.messages import Command, DeletePrefixCommand, DeletePrefixRequest, DeletePrefixResponse
@@ -17,6 +15,7 @@ from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing.operation import Operation, Services
 from kvnode.routing.writes import StrongWrite, only_result, reused_request_id
 from kvnode.runtime.request_context import RequestContext
+from kvnode.shard.apply_result import ApplyResult
 from kvnode.shard.prefix_deletion import PrefixPage
 from kvnode.shard.replica import Replica
 from kvnode.types import STRONG
@@ -50,7 +49,7 @@ class DeletePrefixPage(StrongWrite):
         """Return a `DeletePrefixCommand`."""
         return Command(delete_prefix=self._command, request=self._deletion.request)
 
-    def response(self, replica: Replica, result: Any) -> Message:
+    def response(self, replica: Replica, result: ApplyResult) -> Message:
         """Return a `DeletePrefixResponse`."""
         page = only_result(result).range
         if page is None:
@@ -64,7 +63,7 @@ class DeletePrefixPage(StrongWrite):
         return DeletePrefixResponse(deleted=page.count, next_page_token=token, served=served)
 
 
-class DeletePrefix(Operation):
+class DeletePrefix(Operation[bytes]):
     """The deletion of all pages, one after the other, for clients that do not send `paged` requests."""
 
     def __init__(self, services: Services, context: RequestContext, request: DeletePrefixRequest) -> None:

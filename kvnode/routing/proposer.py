@@ -7,18 +7,20 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from kvcommon.keyspaces import prefix_of
 from kvnode import limits, rules
 from kvnode.codec.messages import Command, KeyspaceRequest
 from kvnode.errors import InvalidRequest, NoSpace, Overloaded, Unavailable
 from kvnode.observability.stages import WAL_QUEUE, Timeline
-from kvnode.protocol.eventual.write import NO_TTL, Ttl
+from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
+from kvnode.protocol.waiter import Waiter
 from kvnode.routing import session
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.space import Space
+from kvnode.shard.apply_result import ApplyResult
 from kvnode.shard.budget import Budget, write_cost
 from kvnode.shard.evaluate import locks_of, new_leases, written_keys
 from kvnode.shard.growth import growth_of, part_of
@@ -143,7 +145,9 @@ class Proposer:
         """Return `count`, or less if the node has no room to flush that many deletes."""
         return self._space.rows_per_shard_max(count)
 
-    def propose(self, replica: Replica, command: Command, waiter: Any, timeline: Timeline) -> Index:
+    def propose(
+        self, replica: Replica, command: Command, waiter: Waiter[ApplyResult], timeline: Timeline
+    ) -> Index:
         """Propose a command and return its log index. `waiter` receives the result.
 
         Raise a `KvnodeError` if the write cannot be admitted now.
@@ -202,7 +206,7 @@ class Proposer:
         change: Change,
         acks: int,
         session_token: bytes,
-        waiter: Any,
+        waiter: Waiter[Write],
         timeline: Timeline,
         ttl: Ttl = NO_TTL,
     ) -> None:

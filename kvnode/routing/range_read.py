@@ -7,10 +7,11 @@ transaction is consistent across shards.
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from kvcommon.hashing import shards_of_prefix
 from kvnode.codec.messages import RangeRequest, RangeResponse, Served
+from kvnode.errors import KvnodeError
 from kvnode.observability.stages import REPLY, SHARD_READS
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing import session
@@ -28,7 +29,7 @@ OPTIMISTIC_READS_MAX: Final = 3
 """The number of optimistic reads of a page before it queues for locks and blocks newer writers."""
 
 
-class RangeRead(Operation):
+class RangeRead(Operation[bytes]):
     """A validated `KV.Range` request: one page of a range, or a count of its keys."""
 
     def __init__(self, services: Services, context: RequestContext, request: RangeRequest) -> None:
@@ -70,7 +71,7 @@ class RangeRead(Operation):
             if not self.done():
                 part.start(responder)
 
-    def _on_part_ended(self, outcome: Any) -> None:
+    def _on_part_ended(self, outcome: _Part | KvnodeError) -> None:
         self.resume(self._on_part, outcome)
 
     def _on_part(self, part: _Part) -> None:
@@ -235,7 +236,7 @@ class RangeRead(Operation):
         return served
 
 
-class _Part(ShardRead):
+class _Part(ShardRead["_Part"]):
     """Makes one shard of a range ready. Its result is the part itself."""
 
     def __init__(
@@ -265,16 +266,22 @@ class _Part(ShardRead):
             self.context = context.with_deadline(max(context.deadline, context.caller_deadline))
         part = _for_shard(request, self.read.shard)
         self.forward(
-            self.read.shard, node, "Range", part, is_write=False, is_parked=request.consistency == SESSION
+            self.read.shard,
+            node,
+            "Range",
+            part,
+            self._on_forwarded,
+            is_write=False,
+            is_parked=request.consistency == SESSION,
         )
 
-    def on_forwarded(self, response: bytes) -> None:
+    def _on_forwarded(self, response: bytes) -> None:
         """Report the other node's rows."""
         self.found = RangeResponse.decode(response)
         self.finish(self)
 
 
-class _QueuedPart(Operation):
+class _QueuedPart(Operation[bytes]):
     """Reads one shard's page through its leader's lock queue.
 
     The leader lets older transactions finish first and makes younger ones wait.
@@ -307,7 +314,12 @@ class _QueuedPart(Operation):
             self.wait(until_free, partial(self._read, plan.replica))
         elif isinstance(plan, Forward):
             self.forward(
-                self._shard, plan.to, "Range", _for_shard(self._request, self._shard), is_write=False
+                self._shard,
+                plan.to,
+                "Range",
+                _for_shard(self._request, self._shard),
+                self.finish,
+                is_write=False,
             )
         else:
             assert isinstance(plan, WaitForLeader)

@@ -6,14 +6,13 @@ to the leader only until that call is sent, and only if the follower is still in
 
 from __future__ import annotations
 
-from typing import Any
-
 from google.protobuf.message import DecodeError
 
 from kvnode import limits
 from kvnode.codec.messages import ReadIndexRequest, ReadIndexResponse
 from kvnode.errors import KvnodeError, NoLeader, NotLeader, Unavailable
-from kvnode.peer.relay import PeerCall, Relay
+from kvnode.peer.relay import Outcome, PeerCall, Relay
+from kvnode.protocol.waiter import Waiter
 from kvnode.routing.proposer import Proposer
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.waiters import resolve
@@ -28,11 +27,11 @@ class _SharedCall:
         self.replica = replica
         self.leader = leader
         self.term = replica.raft.term
-        self.waiters: list[Any] = []
+        self.waiters: list[Waiter[Index]] = []
         self.call: PeerCall | None = None
         self._owner = owner
 
-    def on_outcome(self, outcome: Any) -> None:
+    def on_outcome(self, outcome: Outcome) -> None:
         """Handle the leader's response or the call's error."""
         self._owner.on_outcome(self, outcome)
 
@@ -50,7 +49,7 @@ class ReadIndexes:
         self._proposer = proposer
         self._latest: dict[Shard, _SharedCall] = {}
 
-    def request(self, replica: Replica, leader: NodeName, waiter: Any, deadline: Seconds) -> None:
+    def request(self, replica: Replica, leader: NodeName, waiter: Waiter[Index], deadline: Seconds) -> None:
         """Complete `waiter` with the read index once the replica has applied it, or with a `KvnodeError`.
 
         A waiter that gives up must call `replica.waiters.forget`. Transactions that were prepared at or below
@@ -84,7 +83,7 @@ class ReadIndexes:
             call.deadline = max(call.deadline, deadline)
         shared.waiters.append(waiter)
 
-    def on_outcome(self, shared: _SharedCall, outcome: Any) -> None:
+    def on_outcome(self, shared: _SharedCall, outcome: Outcome) -> None:
         """Continue the reads that have waited for a call."""
         replica = shared.replica
         shard = replica.shard
@@ -105,7 +104,7 @@ class ReadIndexes:
         for waiter in shared.waiters:
             resolve(waiter, index)
 
-    def _index_of(self, shared: _SharedCall, outcome: Any) -> Index:
+    def _index_of(self, shared: _SharedCall, outcome: Outcome) -> Index:
         """Return the index in the leader's response, or raise the error for the reads."""
         replica = shared.replica
         shard = replica.shard
@@ -113,20 +112,23 @@ class ReadIndexes:
             raise NoLeader(f"shard {shard}: {shared.leader} is no longer the leader; try again", shard=shard)
         if isinstance(outcome, KvnodeError):
             raise outcome
-        if isinstance(outcome, bytes):
-            try:
-                outcome = ReadIndexResponse.decode(outcome)
-            except DecodeError as error:
-                outcome = error
-        if not isinstance(outcome, ReadIndexResponse):
-            raise NoLeader(
-                f"shard {shard}: cannot get a read index from the leader {shared.leader}: {outcome}",
-                shard=shard,
-            )
+        if not isinstance(outcome, bytes):
+            raise _no_index(shared, outcome)
+        try:
+            index = ReadIndexResponse.decode(outcome).index
+        except DecodeError as error:
+            raise _no_index(shared, error) from None
         self._proposer.check_serving()
-        if replica.raft.disk_full and outcome.index > replica.raft.log.stable:
+        if replica.raft.disk_full and index > replica.raft.log.stable:
             raise Unavailable(
                 f"shard {shard}: {self._me} is lagging and cannot catch up because it has no disk space; "
                 "use another node"
             )
-        return outcome.index
+        return index
+
+
+def _no_index(shared: _SharedCall, cause: BaseException) -> NoLeader:
+    shard = shared.replica.shard
+    return NoLeader(
+        f"shard {shard}: cannot get a read index from the leader {shared.leader}: {cause}", shard=shard
+    )

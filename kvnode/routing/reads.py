@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Final
+from typing import Final, TypeVar
 
 from kvnode import limits
 from kvnode.codec.messages import GetRequest, GetResponse, ReadIndexRequest, ReadIndexResponse, Turn
@@ -17,13 +17,15 @@ from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import DATA, RowSet
 from kvnode.shard.version import Version
-from kvnode.types import SESSION, STRONG, NodeName, Shard
+from kvnode.types import SESSION, STRONG, Index, NodeName, Shard
+
+R = TypeVar("R")
 
 SESSION_WAIT_SHARE: Final = 0.5
 """The fraction of the remaining time that a replica waits to catch up with a session before it forwards."""
 
 
-class ShardRead(Operation):
+class ShardRead(Operation[R]):
     """A read of one shard. It follows the planner until a replica may serve it or it must be forwarded."""
 
     def __init__(self, services: Services, context: RequestContext, read: Read) -> None:
@@ -103,13 +105,13 @@ class ShardRead(Operation):
             self.context.long_wait.park()
             self.services.driver.loop.call_soon(self.context.long_wait.unpark)
 
-    def on_result(self, replica: Replica, result: Any) -> None:
+    def on_read_index(self, replica: Replica, index: Index) -> None:
         """Plan again with the read index."""
-        self.read.allow(replica, result)
+        self.read.allow(replica, index)
         self.advance()
 
 
-class Get(ShardRead):
+class Get(ShardRead[bytes]):
     """A get. With a `Turn`, it first passes the key's reservations, which only the shard's leader knows."""
 
     def __init__(self, services: Services, context: RequestContext, request: GetRequest) -> None:
@@ -184,7 +186,9 @@ class Get(ShardRead):
         """Forward the get."""
         request = self._request
         may_wait = request.consistency == SESSION or (request.turn is not None and request.turn.wait)
-        self.forward(self.read.shard, node, "Get", request.encode(), is_write=False, is_parked=may_wait)
+        self.forward(
+            self.read.shard, node, "Get", request.encode(), self.finish, is_write=False, is_parked=may_wait
+        )
 
     def on_end(self, error: BaseException | None) -> None:
         """Release the reservation if the read has failed."""
@@ -193,7 +197,7 @@ class Get(ShardRead):
             self.services.contention.release(turn.transaction)
 
 
-class SharedGets(ShardRead):
+class SharedGets(ShardRead[list[bytes]]):
     """Strong or eventual gets of one shard, which share their plan and read index. None has a `Turn`.
 
     The result is a list with the serialized responses to the first requests, and may be empty. The gets are
@@ -252,7 +256,7 @@ def _response_to(
     return response.encode()
 
 
-class ConfirmReadIndex(Operation):
+class ConfirmReadIndex(Operation[ReadIndexResponse]):
     """Serves a follower's call of `Replication.ReadIndex` on the leader. The result is the response."""
 
     def __init__(
@@ -274,13 +278,13 @@ class ConfirmReadIndex(Operation):
         index = leader.read_index_for(replica.raft, self._follower, self._request.term)
         # Invariant 2: an entry that this replica has applied is on its own disk.
         if index is not None and index <= replica.applied:
-            self.on_result(replica, index)
+            self.on_read_index(replica, index)
         else:
             self.get_read_index(replica, me)
 
-    def on_result(self, replica: Replica, result: Any) -> None:
+    def on_read_index(self, replica: Replica, index: Index) -> None:
         """Respond with the index."""
-        self.finish(ReadIndexResponse(index=result, term=replica.raft.term))
+        self.finish(ReadIndexResponse(index=index, term=replica.raft.term))
 
     def on_error(self, replica: Replica, error: KvnodeError) -> None:
         """Pass the error to the follower, which retries."""

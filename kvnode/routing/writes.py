@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
 
 from kvnode.codec.messages import (
     BatchOperation,
@@ -32,6 +31,7 @@ from kvnode.routing.operation import Operation, Services
 from kvnode.routing.planner import Forward, Serve, WaitForLeader
 from kvnode.routing.responses import add_text
 from kvnode.runtime.request_context import RequestContext
+from kvnode.shard.apply_result import ApplyResult
 from kvnode.shard.client_sessions import TxnResult, WriteResult
 from kvnode.shard.counters import number_of
 from kvnode.shard.evaluate import keeps_ttl
@@ -43,7 +43,7 @@ from kvnode.shard.transaction_table import Locked
 from kvnode.types import EVENTUAL, STRONG, Change, Shard, Txn
 
 
-class StrongWrite(Operation):
+class StrongWrite(Operation[bytes]):
     """A request that is one entry in one shard's log.
 
     It waits until no transaction's locks conflict with it. If a transaction locks a key before the entry is
@@ -75,7 +75,7 @@ class StrongWrite(Operation):
         """Return the log entry."""
         raise NotImplementedError
 
-    def response(self, replica: Replica, result: Any) -> Message:
+    def response(self, replica: Replica, result: ApplyResult) -> Message:
         """Return the response to the entry's result."""
         raise NotImplementedError
 
@@ -90,7 +90,9 @@ class StrongWrite(Operation):
         if isinstance(plan, Serve):
             self.propose(plan.replica, self.command())
         elif isinstance(plan, Forward):
-            self.forward(self._shard, plan.to, self._method, self._request.encode(), is_write=True)
+            self.forward(
+                self._shard, plan.to, self._method, self._request.encode(), self.on_forwarded, is_write=True
+            )
         elif isinstance(plan, WaitForLeader):
             self.wait_for_leader(plan)
         else:
@@ -115,12 +117,16 @@ class StrongWrite(Operation):
         self.services.local.check_hosted(replica)
         self.propose(replica, self.command())
 
-    def on_result(self, replica: Replica, result: Any) -> None:
+    def on_result(self, replica: Replica, result: ApplyResult) -> None:
         """Respond, unless the entry has found a key locked."""
         if type(result) is Locked:
             self.advance()
         elif not (self.has_large_token and self.defers_response(partial(self.on_result, replica), result)):
             self.finish(self.response(replica, result).encode())
+
+    def on_forwarded(self, response: bytes) -> None:
+        """Respond with the leader's response."""
+        self.finish(response)
 
     def fail(self, error: KvnodeError) -> None:
         """End the write with the error, unless an earlier attempt has executed it."""
@@ -156,7 +162,7 @@ class Put(StrongWrite):
         )
         return Command(put=put, request=request.request)
 
-    def response(self, replica: Replica, result: Any) -> Message:
+    def response(self, replica: Replica, result: ApplyResult) -> Message:
         """Return a `PutResponse`."""
         put = self._put
         written = _write_result(result)
@@ -187,7 +193,7 @@ class Delete(StrongWrite):
         delete = DeleteCommand(key=request.key, if_revision=request.if_revision)
         return Command(delete=delete, request=request.request)
 
-    def response(self, replica: Replica, result: Any) -> Message:
+    def response(self, replica: Replica, result: ApplyResult) -> Message:
         """Return a `DeleteResponse`."""
         written = _write_result(result)
         served = self.services.responses.served(replica, STRONG, self._delete.session, written.revision)
@@ -209,7 +215,7 @@ class ChangeTtl(Put):
         )
         return _transact([BatchOperation(put=put)], request.request)
 
-    def response(self, replica: Replica, result: Any) -> Message:
+    def response(self, replica: Replica, result: ApplyResult) -> Message:
         """Return a `PutResponse`."""
         response = only_result(result).put
         if response is None:
@@ -229,7 +235,7 @@ class GetAndDelete(Delete):
         branch = [BatchOperation(get=GetRequest(key=key)), BatchOperation(delete=DeleteRequest(key=key))]
         return _transact(branch, self._delete.request)
 
-    def response(self, replica: Replica, result: Any) -> Message:
+    def response(self, replica: Replica, result: ApplyResult) -> Message:
         """Return a `DeleteResponse`."""
         request = self._delete
         read, deleted = _results(result, 2)
@@ -274,7 +280,7 @@ class Increment(StrongWrite):
         part = TransactionPart(then=branch, otherwise=branch)
         return Command(transact=TransactCommand(part=part), request=request.request)
 
-    def response(self, replica: Replica, result: Any) -> Message:
+    def response(self, replica: Replica, result: ApplyResult) -> Message:
         """Return an `IncrementResponse`."""
         response = only_result(result).increment
         if response is None:
@@ -295,25 +301,25 @@ def reused_request_id() -> InvalidRequest:
     )
 
 
-def _results(result: object, count: int) -> list[BatchResult]:
+def _results(result: ApplyResult, count: int) -> list[BatchResult]:
     results = TxnResponse.decode(result.response).results if isinstance(result, TxnResult) else []
     if len(results) != count:
         raise reused_request_id()
     return results
 
 
-def only_result(result: object) -> BatchResult:
+def only_result(result: ApplyResult) -> BatchResult:
     """Return the result of an entry that is a transaction of one operation."""
     return _results(result, 1)[0]
 
 
-def _write_result(result: object) -> WriteResult:
+def _write_result(result: ApplyResult) -> WriteResult:
     if not isinstance(result, WriteResult):
         raise reused_request_id()
     return result
 
 
-class EventualWrite(Operation):
+class EventualWrite(Operation[bytes]):
     """An eventual put, delete or increment.
 
     The write is ordered after the session's earlier reads and writes, even if nodes with faster clocks served
@@ -355,7 +361,7 @@ class EventualWrite(Operation):
             change = 1 if request.by is None else request.by
             ttl = Ttl(request.ttl_ms, keeps_ttl(request))
         if isinstance(plan, Forward):
-            self.forward(shard, plan.to, method, request.encode(), is_write=True)
+            self.forward(shard, plan.to, method, request.encode(), self.finish, is_write=True)
             return
         if self.services.prefetcher.is_cold and self.waits_for_disk({shard: [DATA + request.key]}):
             return
@@ -369,9 +375,8 @@ class EventualWrite(Operation):
             return
         self.accept_eventual(replica, request.key, change, request.acks, request.session, ttl)
 
-    def on_result(self, replica: Replica, result: Any) -> None:
+    def on_accepted(self, replica: Replica, write: Write) -> None:
         """Respond once the write is on as many replicas as the client has asked for."""
-        write: Write = result
         acks = self._request.acks
         if acks <= 1:
             self._respond(replica, write, 1)

@@ -31,6 +31,7 @@ from kvnode.runtime.worker import Worker
 from kvnode.runtime.write_throttle import WriteThrottle
 from kvnode.shard.ready import Ready
 from kvnode.shard.replica import Replica
+from kvnode.shard.superseded import Settled
 from kvnode.storage.disk import OutOfSpace
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, NodeRecord, Record
 from kvnode.types import Index, NodeName, Seconds, Shard, Term
@@ -79,7 +80,7 @@ class Driver:
         outbox: Callable[[], Outbox],
         on_space_wanted: Callable[[], None],
         on_watched: Callable[[Shard], None],
-        on_settled: Callable[[Shard, Sequence[Any]], None],
+        on_settled: Callable[[Shard, Sequence[Settled]], None],
         on_disk_stall_ended: Callable[[Seconds], None],
         on_synced: Callable[[Seconds, int], None],
     ) -> None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from kvnode import limits
 from kvnode.errors import Overloaded
@@ -45,7 +45,7 @@ class Sender(Protocol):
     def discard_response(self) -> None:
         """End the call, and free its output."""
 
-    def add_done_callback(self, callback: Callable[[Any], None]) -> None:
+    def add_done_callback(self, callback: Callable[[object], None]) -> None:
         """Call `callback` when the call has ended and its output has been sent or freed."""
 
 

@@ -4,9 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any
+from typing import Protocol, TypeVar
 
 from kvnode.invariant import InvariantViolated
+
+T = TypeVar("T")
+
+
+class Step(Protocol):
+    """Work in progress that its owner may stop, such as a task, a timer or a call to a peer."""
+
+    def cancel(self) -> object: ...
 
 
 class BackgroundTasks:
@@ -18,14 +26,14 @@ class BackgroundTasks:
         """Create an empty group. `on_error` receives a task's exception. Without it, asyncio logs it."""
         self._loop = loop
         self._on_error = on_error
-        self._tasks: dict[asyncio.Task[Any], None] = {}
+        self._tasks: dict[asyncio.Task[object], None] = {}
         self.closed = False
         """True once the group accepts no new tasks."""
 
     def __len__(self) -> int:
         return len(self._tasks)
 
-    def start(self, coroutine: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any] | None:
+    def start(self, coroutine: Coroutine[object, None, T], name: str) -> asyncio.Task[T] | None:
         """Run a coroutine in a new task. If the group is closed, discard the coroutine and return None."""
         if self.closed:
             coroutine.close()
@@ -35,7 +43,7 @@ class BackgroundTasks:
         task.add_done_callback(self._on_done)
         return task
 
-    def _on_done(self, task: asyncio.Task[Any]) -> None:
+    def _on_done(self, task: asyncio.Task[object]) -> None:
         self._tasks.pop(task, None)
         if self._on_error is not None and not task.cancelled() and (error := task.exception()) is not None:
             self._on_error(error)
@@ -56,11 +64,12 @@ class BackgroundTasks:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
 
-async def deliver(wait: Callable[[], Awaitable[Any]], callback: Callable[[Any], None]) -> None:
+async def deliver(wait: Callable[[], Awaitable[T]], callback: Callable[[T | BaseException], None]) -> None:
     """Await `wait()`, and pass its result or exception to `callback` before any other code runs.
 
     If the task is cancelled, `callback` is not called.
     """
+    outcome: T | BaseException
     try:
         outcome = await wait()
     except (Exception, InvariantViolated) as error:

@@ -7,6 +7,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
+from kvnode.errors import KvnodeError
+from kvnode.protocol.waiter import Waiter
 from kvnode.runtime.waiters import resolve
 from kvnode.shard.waiters import ShardWaiters
 from kvnode.types import Seconds
@@ -36,13 +38,15 @@ class Timer:
         self._handle.cancel()
 
 
-async def wait_for_outcome(future: asyncio.Future[T], until: Seconds, on_timeout: Callable[[], object]) -> T:
+async def wait_for_outcome(
+    future: asyncio.Future[T], until: Seconds, on_timeout: Callable[[], T | KvnodeError]
+) -> T:
     """Await `future`. At `until`, resolve it with the result or `KvnodeError` that `on_timeout` returns."""
     with Timer(future.get_loop(), until, _resolve_on_timeout, future, on_timeout):
         return await future
 
 
-def _resolve_on_timeout(future: asyncio.Future[T], on_timeout: Callable[[], object]) -> None:
+def _resolve_on_timeout(future: asyncio.Future[T], on_timeout: Callable[[], T | KvnodeError]) -> None:
     if not future.done():
         resolve(future, on_timeout())
 
@@ -51,7 +55,7 @@ async def wait_for_change(
     future: asyncio.Future[None],
     until: Seconds,
     shards: Sequence[ShardWaiters],
-    *kinds: Callable[[ShardWaiters, object], None],
+    *kinds: Callable[[ShardWaiters, Waiter[None]], None],
 ) -> None:
     """Wait until one of the shards signals a change, or until the deadline.
 

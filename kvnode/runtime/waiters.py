@@ -3,22 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Generic, TypeVar
 
 from kvnode.errors import KvnodeError
+from kvnode.protocol.waiter import Waiter
 
 T = TypeVar("T")
 
 
-class Waiter(Protocol):
-    """An object that accepts one result or exception, like a future. It may have been abandoned."""
-
-    def done(self) -> bool: ...
-    def set_result(self, result: Any, /) -> None: ...
-    def set_exception(self, exception: Any, /) -> None: ...
-
-
-def resolve(waiter: Any, outcome: object) -> None:
+def resolve(waiter: Waiter[T] | None, outcome: T | KvnodeError) -> None:
     """Complete a waiter, unless it is None or done. A `KvnodeError` is delivered as an exception."""
     if waiter is None or waiter.done():
         return

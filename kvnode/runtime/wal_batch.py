@@ -6,11 +6,10 @@ splits the batch, so that a full disk stops writes but not elections or the cloc
 
 from __future__ import annotations
 
-from typing import Any
-
 from kvapi.v1 import election_pb2
 from kvnode.codec.messages import ShardAppendResult
 from kvnode.protocol.raft.messages import OutgoingResponse
+from kvnode.protocol.waiter import Waiter
 from kvnode.shard.ready import DurablePosition, Reply
 from kvnode.shard.replica import Replica
 from kvnode.storage.memtable import ROW_OVERHEAD_BYTES
@@ -28,7 +27,7 @@ class WalBatch:
         self.positions: list[tuple[Replica, DurablePosition]] = []
         self.answers: list[OutgoingResponse] = []
         self.accepted: list[Reply] = []
-        self.waiters: list[tuple[Record, Any]] = []
+        self.waiters: list[tuple[Record, Waiter[None]]] = []
         """The waiters for individual records."""
         self.throttled_for: Seconds = 0.0
 

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
+from kvnode.protocol.waiter import Waiter
+from kvnode.shard.apply_result import ApplyResult
 from kvnode.types import Index, Term
 
 
 class PendingProposal:
     """A proposal that is in the log and not yet applied."""
 
-    def __init__(self, term: Term, token: Any, size_bytes: int) -> None:
+    def __init__(self, term: Term, token: Waiter[ApplyResult] | None, size_bytes: int) -> None:
         self.term = term
         self.token = token
         self.size_bytes = size_bytes

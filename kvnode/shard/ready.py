@@ -14,18 +14,24 @@ The driver calls the replica's `on_<event>(..., now)` methods and then drains `r
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, TypeVar
 
+from kvnode.errors import KvnodeError
 from kvnode.protocol.raft.messages import OutgoingRequest, OutgoingResponse
+from kvnode.protocol.waiter import Waiter
+from kvnode.shard.superseded import Settled
 from kvnode.types import Entry, HardState, Index, NodeName, Seconds, Term, Value
+
+T = TypeVar("T")
 
 
 class Reply:
     """The result or `KvnodeError` for the local request that is identified by `token`."""
 
-    def __init__(self, token: Any, result: Any) -> None:
-        self.token = token
-        self.result = result
+    def __init__(self, token: Waiter[T] | None, result: T | KvnodeError) -> None:
+        # One list holds replies of all types, so only the constructor can check that the two match.
+        self.token: Waiter[Any] | None = token  # type: ignore[explicit-any]
+        self.result: object = result
 
 
 class DurablePosition(Value):
@@ -59,7 +65,7 @@ class Ready:
         self.eventual: tuple[bytes, ...] = ()
         self.durable: DurablePosition | None = None
         """None if there is nothing to write."""
-        self.send: tuple[OutgoingRequest, ...] = ()
+        self.send: tuple[OutgoingRequest, ...] = ()  # type: ignore[explicit-any]  # Election messages.
         self.answers: tuple[OutgoingResponse, ...] = ()
         self.accepted: tuple[Reply, ...] = ()
         self.replies: tuple[Reply, ...] = ()
@@ -73,7 +79,7 @@ class Ready:
         """True if a heartbeat round should start now, because strong reads are waiting for one."""
         self.more = False
         """True if committed entries remain to be applied, so the driver should call `ready` again soon."""
-        self.settled: tuple[Any, ...] = ()
+        self.settled: tuple[Settled, ...] = ()
         """The traced or superseded eventual writes that were applied.
 
         They are only for reporting and safe to lose.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, Protocol, TypeVar
+from typing import Final, Protocol, TypeVar
 
 from kvapi.v1 import replication_pb2
 from kvnode import limits, rules
@@ -36,6 +36,7 @@ from kvnode.protocol.raft.core import Raft, RaftSettings
 from kvnode.protocol.raft.log import RaftLog
 from kvnode.protocol.raft.messages import OutgoingResponse
 from kvnode.protocol.raft.role import Role
+from kvnode.protocol.waiter import Waiter
 from kvnode.shard import gc
 from kvnode.shard.apply_result import ApplyResult, Retired, Sequenced
 from kvnode.shard.budget import Budget, WorkMeter, write_cost
@@ -61,7 +62,7 @@ QUORUM_AGE_UNKNOWN: Final = (1 << 64) - 1
 
 Such a leader's commit index may be behind its predecessor's, so it gives no bound on staleness.
 """
-_NOTHING: Final[tuple[Any, ...]] = ()
+_NOTHING: Final = ()
 
 
 class Lookahead(Protocol):
@@ -220,7 +221,7 @@ class Replica:
 
     # ---- local requests ------------------------------------------------------------------------------------
 
-    def propose(self, proposals: Sequence[tuple[object, bytes]]) -> None:
+    def propose(self, proposals: Sequence[tuple[Waiter[ApplyResult] | None, bytes]]) -> None:
         """Append (waiter, command) pairs to the log.
 
         Reply with the definite error `NoLeader` if that is not allowed.
@@ -246,7 +247,7 @@ class Replica:
         command = replication_pb2.Command(hlc=self.clock(), configure=configuration.to_command())
         leader.configure(self.raft, command.SerializeToString(), now)
 
-    def read(self, token: object, now: Seconds) -> None:
+    def read(self, token: Waiter[Index], now: Seconds) -> None:
         """Start a ReadIndex read. The reply is the read index, sent once this replica has applied it."""
         if not self.is_leader:
             self._replies.append(Reply(token, self._no_leader()))
@@ -267,7 +268,7 @@ class Replica:
         key: bytes,
         change: Change,
         above: Hlc,
-        token: object,
+        token: Waiter[Write],
         now: Seconds,
         traceparent: str = "",
         ttl: Ttl = NO_TTL,
@@ -562,7 +563,7 @@ class Replica:
                     due[name] = keyspace.deletion
         return due
 
-    def propose_step(self, keyspace: str, waiter: object) -> None:
+    def propose_step(self, keyspace: str, waiter: Waiter[ApplyResult]) -> None:
         """Propose the next step of one of `deletions_due`. `waiter` receives the result."""
         step = KeyspaceStepCommand(keyspace=keyspace)
         command = Command(hlc=self.clock(), keyspace_step=step, age_ms=self.lease_time_ms())

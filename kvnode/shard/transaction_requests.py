@@ -7,8 +7,8 @@ and then gets the recorded outcome (invariant 9).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
-from typing import Any, Final, TypeVar
+from collections.abc import Generator
+from typing import TypeVar
 
 from kvnode.codec.messages import (
     Command,
@@ -27,15 +27,24 @@ from kvnode.codec.messages import (
 from kvnode.errors import InvalidRequest, Overloaded, SessionExpired
 from kvnode.invariant import invariant
 from kvnode.protocol.two_phase_commit.locks import Locks
-from kvnode.protocol.two_phase_commit.messages import ABORTED, COMMITTED, FAILED, PREPARED, STATES, txn_of
+from kvnode.protocol.two_phase_commit.messages import (
+    ABORTED,
+    COMMITTED,
+    FAILED,
+    PREPARED,
+    STATES,
+    StepRequest,
+    StepResponse,
+    txn_of,
+)
 from kvnode.protocol.two_phase_commit.participant import State
-from kvnode.shard.apply_result import Decision
+from kvnode.shard.apply_result import ApplyResult, Decision
 from kvnode.shard.client_sessions import TxnResult
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.transaction_table import AlreadyResolved, Locked, Vote
 
 Answer = TypeVar("Answer")
-Steps = Generator[Locks | Command | None, Any, Answer]
+Steps = Generator[Locks | Command | None, ApplyResult, Answer]
 """The steps of a handler.
 
 - `Locks`: wait until no other transaction holds a conflicting lock.
@@ -47,7 +56,7 @@ Steps = Generator[Locks | Command | None, Any, Answer]
 def prepare(request: PrepareRequest, machine: StateMachine) -> Steps[PrepareResponse]:
     """Take the transaction's locks and return this shard's vote."""
     txn = txn_of(request.transaction)
-    result: object = None
+    result: ApplyResult = None
     command = PrepareCommand(
         transaction=request.transaction,
         anchor=request.anchor,
@@ -179,16 +188,19 @@ def resolve(request: ResolveRequest, machine: StateMachine) -> Steps[ResolveResp
     return ResolveResponse()
 
 
-def _expect(result: object, kind: type[Answer]) -> Answer:
+def _expect(result: ApplyResult, kind: type[Answer]) -> Answer:
     """Return an entry's result after checking that it has the expected type."""
     invariant(isinstance(result, kind), "expected %s, got %s", kind, type(result))
     assert isinstance(result, kind)
     return result
 
 
-STEPS: Final[dict[type, Callable[[Any, StateMachine], Steps[Any]]]] = {
-    PrepareRequest: prepare,
-    DecideRequest: decide,
-    TransactionStatusRequest: status,
-    ResolveRequest: resolve,
-}
+def steps_of(request: StepRequest, machine: StateMachine) -> Steps[StepResponse]:
+    """Return the steps of the request's handler."""
+    if isinstance(request, PrepareRequest):
+        return prepare(request, machine)
+    if isinstance(request, DecideRequest):
+        return decide(request, machine)
+    if isinstance(request, ResolveRequest):
+        return resolve(request, machine)
+    return status(request, machine)

@@ -7,6 +7,7 @@ waiter does not leak.
 from __future__ import annotations
 
 from kvnode.errors import KvnodeError
+from kvnode.protocol.waiter import Waiter
 from kvnode.shard.ready import Reply
 from kvnode.types import Index, NodeName, Term
 
@@ -18,10 +19,10 @@ class ShardWaiters:
     """The waiters of one shard, grouped by the event that they wait for."""
 
     def __init__(self, applied: Index) -> None:
-        self._for_applied: dict[object, Index] = {}
-        self._for_change: dict[object, None] = {}
-        self._for_end: dict[object, None] = {}
-        self._for_leader: dict[object, None] = {}
+        self._for_applied: dict[Waiter[Index], Index] = {}
+        self._for_change: dict[Waiter[None], None] = {}
+        self._for_end: dict[Waiter[None], None] = {}
+        self._for_leader: dict[Waiter[None], None] = {}
         self._last_applied = applied
         self._last_releases = 0
         self._last_view: LeaderView = ("", 0, False)
@@ -45,22 +46,22 @@ class ShardWaiters:
         if self._closed is not None:
             raise self._closed
 
-    def for_applied(self, index: Index, waiter: object) -> None:
+    def for_applied(self, index: Index, waiter: Waiter[Index]) -> None:
         """Register a waiter that receives `index` once that entry is applied."""
         self._check_open()
         self._for_applied[waiter] = index
 
-    def for_change(self, waiter: object) -> None:
+    def for_change(self, waiter: Waiter[None]) -> None:
         """Register a waiter that receives None once an entry is applied or a pending write is durable."""
         self._check_open()
         self._for_change[waiter] = None
 
-    def for_end(self, waiter: object) -> None:
+    def for_end(self, waiter: Waiter[None]) -> None:
         """Register a waiter that receives None once a transaction releases its locks in this shard."""
         self._check_open()
         self._for_end[waiter] = None
 
-    def for_leader(self, waiter: object) -> None:
+    def for_leader(self, waiter: Waiter[None]) -> None:
         """Register a waiter that receives None when the leader changes or a leadership transfer starts or
         ends.
         """
@@ -69,10 +70,14 @@ class ShardWaiters:
 
     def forget(self, waiter: object) -> None:
         """Remove a waiter whose request has stopped waiting."""
-        self._for_applied.pop(waiter, None)
-        self._for_change.pop(waiter, None)
-        self._for_end.pop(waiter, None)
-        self._for_leader.pop(waiter, None)
+        if waiter in self._for_applied:
+            del self._for_applied[waiter]
+        if waiter in self._for_change:
+            del self._for_change[waiter]
+        if waiter in self._for_end:
+            del self._for_end[waiter]
+        if waiter in self._for_leader:
+            del self._for_leader[waiter]
 
     def released_by_state(self, applied: Index, has_new_pending: bool, releases: int = 0) -> list[Reply]:
         """Remove the waiters that the given state satisfies, and return their replies.

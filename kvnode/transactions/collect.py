@@ -9,14 +9,13 @@ pass must be linearizable, so the first one reads the local replicas as they are
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
 
-from kvnode.codec.messages import CollectRequest, CollectResponse, TransactionPart
-from kvnode.errors import DeadlineExpired, InvalidRequest, NotANumber, NotLeader
+from kvnode.codec.messages import CollectRequest, CollectResponse, TransactionPart, TxnResponse
+from kvnode.errors import DeadlineExpired, InvalidRequest, KvnodeError, NotANumber, NotLeader
 from kvnode.observability.span_context import SpanContext
 from kvnode.observability.stages import REPLY, SHARD_READS
 from kvnode.protocol.two_phase_commit.locks import Interval
-from kvnode.protocol.two_phase_commit.messages import NotSent
+from kvnode.protocol.two_phase_commit.messages import NotSent, Request, Response
 from kvnode.protocol.two_phase_commit.results import merge_results
 from kvnode.routing.leader_client import LeaderCall, LeaderClient
 from kvnode.routing.operation import Callback, Operation, Services
@@ -34,11 +33,15 @@ PASSES_MAX = 5
 """The number of times that a read-only transaction reads all shards without locks before it takes locks."""
 
 
-class CollectReads(Operation):
+class CollectReads(Operation[TxnResponse | None]):
     """A read-only transaction. The result is a `TxnResponse`, or None if the keys change too often."""
 
     def __init__(
-        self, services: Services, context: RequestContext, leaders: LeaderClient, parts: ShardedTxn
+        self,
+        services: Services,
+        context: RequestContext,
+        leaders: LeaderClient[Request, Response],
+        parts: ShardedTxn,
     ) -> None:
         super().__init__(services, context)
         self._leaders = leaders
@@ -72,7 +75,7 @@ class CollectReads(Operation):
         self.context.long_wait.hold(-self._found_bytes)
         self._found_bytes = 0
 
-    def _on_ended(self, read: CollectPart, outcome: Any) -> None:
+    def _on_ended(self, read: CollectPart, outcome: CollectResponse | KvnodeError) -> None:
         if self._passes == 1 and isinstance(outcome, (InvalidRequest, NotANumber)):
             outcome = CollectResponse()  # The values that have caused the error may be outdated.
         self.resume(partial(self._on_response, read.read.shard), outcome)
@@ -105,7 +108,7 @@ class CollectReads(Operation):
             read.cancel()
 
 
-class CollectPart(ShardRead):
+class CollectPart(ShardRead[CollectResponse]):
     """Evaluates one shard's part. The result is a `CollectResponse`.
 
     If no local replica can serve it, `leaders` sends it to another node, which always reads linearizably.
@@ -118,7 +121,7 @@ class CollectPart(ShardRead):
         shard: Shard,
         part: TransactionPart,
         consistency: int,
-        leaders: LeaderClient | None,
+        leaders: LeaderClient[Request, Response] | None,
         span: SpanContext | None = None,
     ) -> None:
         wanted = locks_of(part)
@@ -127,7 +130,7 @@ class CollectPart(ShardRead):
         self._part = part
         self._leaders = leaders
         self._span = span
-        self._call: LeaderCall | None = None
+        self._call: LeaderCall[Request, Response] | None = None
 
     def first_rows(self) -> RowSet:
         """Return the rows of both branches."""
@@ -158,10 +161,11 @@ class CollectPart(ShardRead):
         request = CollectRequest(shard=shard, part=self._part)
         self._call = self._leaders.call(shard, request, self.deadline, self._on_answer, self._span)
 
-    def _on_answer(self, answer: Any) -> None:
+    def _on_answer(self, answer: Response | BaseException) -> None:
         if isinstance(answer, NotSent):
             self.fail(DeadlineExpired(f"the deadline expired before all shards were read: {answer.reason}"))
         else:
+            assert isinstance(answer, (CollectResponse, BaseException))
             self.resume(self.finish, answer)
 
     def on_end(self, error: BaseException | None) -> None:

@@ -15,7 +15,7 @@ import asyncio
 import random
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from kvnode import limits
 from kvnode.codec.messages import (
@@ -32,7 +32,7 @@ from kvnode.observability.span_context import SpanContext, child_of
 from kvnode.observability.stages import BACKOFF, DECIDE, PREPARE, REPLY, Timeline
 from kvnode.protocol.two_phase_commit.attempt import Aborted, Attempt, Outcome
 from kvnode.protocol.two_phase_commit.locks import Locks
-from kvnode.protocol.two_phase_commit.messages import NotSent, ShardRequest
+from kvnode.protocol.two_phase_commit.messages import NotSent, Request, Response, ShardRequest
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.routing.leader_client import LeaderCall, LeaderClient
 from kvnode.routing.operation import Operation, Services
@@ -70,7 +70,7 @@ class Coordinators:
         self,
         me: NodeName,
         driver: Driver,
-        leaders: LeaderClient,
+        leaders: LeaderClient[Request, Response],
         decisions: Decisions,
         locks: LockWaitQueue,
         clock: Callable[[], Hlc],
@@ -110,6 +110,7 @@ class _Request:
     def __init__(
         self, runner: _AttemptRunner, ask: ShardRequest, until: Seconds, name: str, parent: SpanContext | None
     ) -> None:
+        assert not isinstance(ask.request, ForgetCommand)
         self.ask = ask
         self._runner = runner
         self._name = name
@@ -117,7 +118,7 @@ class _Request:
         # A request without a name has no span of its own, so the shard's span is a child of `parent`.
         self._span = child_of(parent) if parent is not None and name else parent
         self._began = runner.timeline.now()
-        self.call: LeaderCall = runner.owner.leaders.call(
+        self.call: LeaderCall[Request, Response] = runner.owner.leaders.call(
             ask.shard, ask.request, until, self._on_answer, self._span
         )
         runner.owner.requests[self] = None
@@ -134,7 +135,7 @@ class _Request:
                     self._name, self._began, attributes, self._span, self._parent
                 )
 
-    def _on_answer(self, answer: Any) -> None:
+    def _on_answer(self, answer: Response | BaseException) -> None:
         self.cancel()
         owner = self._runner.owner
         # The network may duplicate a request to another node (invariant 9).
@@ -172,7 +173,7 @@ class _AttemptRunner:
         if self._attempt.machine.state is State.PREPARING:
             self._continue(self._attempt.abort("its coordinator was cancelled"))
 
-    def on_answer(self, ask: ShardRequest, answer: Any, is_only_copy: bool) -> None:
+    def on_answer(self, ask: ShardRequest, answer: Response | BaseException, is_only_copy: bool) -> None:
         """Handle a shard's response, or the error with which the request failed."""
         if isinstance(answer, BaseException) and not isinstance(answer, (KvnodeError, NotSent)):
             raise answer
@@ -234,7 +235,7 @@ class _AttemptRunner:
             self._timer = None
 
 
-class Coordinate(Operation):
+class Coordinate(Operation[TxnResponse]):
     """Runs a transaction with two-phase commit on the anchor's leader. The result is a `TxnResponse`.
 
     Aborted attempts are retried until the deadline. They keep the first attempt's start time, so the
@@ -349,14 +350,14 @@ class Coordinate(Operation):
     def _on_attempt_ended(self, outcome: Outcome) -> None:
         if self._parts.reads_only and isinstance(outcome, OutcomeUnknown):
             outcome = Aborted("its anchor did not confirm the outcome")  # A commit would change nothing.
-        self.resume(self._on_outcome, outcome)
+        if isinstance(outcome, Aborted):
+            self.resume(self._on_aborted, outcome)
+        else:
+            self.resume(self.finish, outcome)
 
-    def _on_outcome(self, outcome: Outcome) -> None:
+    def _on_aborted(self, outcome: Aborted) -> None:
         now = self.services.driver.time()
         self._end_attempt()
-        if not isinstance(outcome, Aborted):
-            self.finish(outcome)
-            return
         self._owner.start_above = max(self._owner.start_above, outcome.horizon + 1)
         self._aborts += 1
         if outcome.is_conflict:

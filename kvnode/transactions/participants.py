@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
@@ -31,35 +31,42 @@ from kvnode.observability.outcomes import outcome_of
 from kvnode.observability.recorder import Recorder
 from kvnode.observability.span_context import SpanContext
 from kvnode.observability.stages import UNTIMED
-from kvnode.peer.relay import Relay
+from kvnode.peer.relay import Outcome, Relay
 from kvnode.peer.transport import PeerUnreachable
 from kvnode.protocol.two_phase_commit.locks import Locks
-from kvnode.protocol.two_phase_commit.messages import PREPARED, txn_of
+from kvnode.protocol.two_phase_commit.messages import (
+    PREPARED,
+    Request,
+    Response,
+    StepRequest,
+    StepResponse,
+    txn_of,
+)
 from kvnode.routing.operation import Callback, Operation, Services
 from kvnode.runtime.request_context import RequestContext, time_to_serve
+from kvnode.runtime.tasks import Step
+from kvnode.shard.apply_result import ApplyResult
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_spans import rows_of
-from kvnode.shard.transaction_requests import STEPS, Steps
+from kvnode.shard.transaction_requests import Steps, steps_of
 from kvnode.shard.transaction_table import Locked
 from kvnode.transactions.collect import CollectPart
 from kvnode.transactions.decisions import Decisions
-from kvnode.types import STRONG, NodeName, Seconds, Shard
+from kvnode.types import STRONG, Index, NodeName, Seconds, Shard
 
 TRANSACTION_ID_SIZE_BYTES: Final = 16
-
-StepRequest = PrepareRequest | DecideRequest | ResolveRequest | TransactionStatusRequest
 
 
 class Method:
     """A method of `TwoPhaseCommit`. `label` is its name in latency statistics, or empty if it has none."""
 
-    def __init__(self, name: str, label: str, parse_response: Callable[[bytes], Any]) -> None:
+    def __init__(self, name: str, label: str, parse_response: Callable[[bytes], Response]) -> None:
         self.name = name
         self.label = label
         self.parse_response = parse_response
 
 
-METHODS: Final[dict[Any, Method]] = {
+METHODS: Final[dict[type[Request], Method]] = {
     PrepareRequest: Method("Prepare", "txn/prepare", PrepareResponse.decode),
     DecideRequest: Method("Decide", "txn/decide", DecideResponse.decode),
     ResolveRequest: Method("Resolve", "txn/resolve", ResolveResponse.decode),
@@ -89,7 +96,9 @@ class Participants:
         """The longest time that a prepare waits for locks."""
         self.recorder = recorder
 
-    def operation(self, request: Any, deadline: Seconds, parent: SpanContext | None) -> Operation:
+    def operation(
+        self, request: Request, deadline: Seconds, parent: SpanContext | None
+    ) -> Operation[Response]:
         """Return the operation that serves a request. Its result is the response, as an object."""
         label = METHODS[type(request)].label
         timeline = self.recorder.begin(label, STRONG, None, parent) if label else UNTIMED
@@ -103,11 +112,11 @@ class Participants:
     def send(
         self,
         node: NodeName,
-        request: Any,
+        request: Request,
         deadline: Seconds,
         span: SpanContext | None,
-        callback: Callable[[Any], None],
-    ) -> Any:
+        callback: Callable[[Response | BaseException], None],
+    ) -> Step:
         """Send a request to the participants of this node or of a peer. This is a `leader_client.Send`."""
         if node == self._me:
             operation = self.operation(request, deadline, span)
@@ -121,16 +130,16 @@ class Participants:
         return call
 
 
-def _parse(method: Method, callback: Callable[[Any], None], outcome: Any) -> None:
-    if isinstance(outcome, bytes):
-        try:
-            outcome = method.parse_response(outcome)
-        except DecodeError as error:
-            outcome = PeerUnreachable(f"the response to {method.name} cannot be parsed: {error}")
-    callback(outcome)
+def _parse(method: Method, callback: Callable[[Response | BaseException], None], outcome: Outcome) -> None:
+    parsed: Response | BaseException
+    try:
+        parsed = method.parse_response(outcome) if isinstance(outcome, bytes) else outcome
+    except DecodeError as error:
+        parsed = PeerUnreachable(f"the response to {method.name} cannot be parsed: {error}")
+    callback(parsed)
 
 
-class _ShardRequest(Operation):
+class _ShardRequest(Operation[Response]):
     """A request to the leader of one shard."""
 
     def __init__(self, services: Services, context: RequestContext, owner: Participants) -> None:
@@ -172,7 +181,7 @@ class _Step(_ShardRequest):
         self._request = request
         self._txn = txn_of(request.transaction)
         self._leader: Replica | None = None
-        self._steps: Steps[Any] | None = None
+        self._steps: Steps[StepResponse] | None = None
         self._is_releasing = False
 
     def advance(self) -> None:
@@ -208,10 +217,10 @@ class _Step(_ShardRequest):
             return
         replica = self.leader_replica(request.anchor if isinstance(request, DecideRequest) else request.shard)
         self._leader = replica
-        self._steps = STEPS[type(request)](request, replica.machine)
+        self._steps = steps_of(request, replica.machine)
         self.on_result(replica, None)
 
-    def on_result(self, replica: Replica, result: Any) -> None:
+    def on_result(self, replica: Replica, result: ApplyResult) -> None:
         """Pass a step's result to the handler, and start its next step."""
         assert self._steps is not None
         if isinstance(result, Locked):  # With its claim, the prepare would repeat without waiting.
@@ -229,6 +238,10 @@ class _Step(_ShardRequest):
             if step.decide is not None:
                 step.decide.forget = self.owner.decisions.take_forgettable(replica.shard)
             self._propose(replica, step, None)
+
+    def on_read_index(self, replica: Replica, index: Index) -> None:
+        """Let the handler continue."""
+        self.on_result(replica, None)
 
     def _propose(self, replica: Replica, command: Command, _: object) -> None:
         if command.prepare is not None and not self.services.work_queue.has_room:
@@ -258,7 +271,7 @@ class _Step(_ShardRequest):
             until_free = partial(locks.until_free, replica, wanted, self.context, txn, txn)
             self.wait(until_free, partial(self.on_result, replica))
 
-    def _respond(self, replica: Replica, response: Any) -> None:
+    def _respond(self, replica: Replica, response: StepResponse) -> None:
         vote = response.vote if isinstance(response, TransactionStatusResponse) else response
         if isinstance(vote, PrepareResponse) and vote.state == PREPARED:
             vote.served = self.services.responses.served(replica, STRONG, b"", vote.index)

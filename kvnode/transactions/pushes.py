@@ -15,13 +15,12 @@ from collections import Counter
 from collections.abc import Coroutine, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any
 
 import structlog
 
 from kvnode.codec.messages import DecideResponse, ForgetCommand
 from kvnode.errors import KvnodeError, Unavailable
-from kvnode.protocol.two_phase_commit.messages import NotSent
+from kvnode.protocol.two_phase_commit.messages import NotSent, Request, Response, ShardRequest
 from kvnode.protocol.two_phase_commit.push import Result, Steps, force_decision, push, resend_commit
 from kvnode.routing.leader_client import LeaderClient
 from kvnode.runtime.driver import Driver
@@ -51,7 +50,7 @@ class Pushes:
 
     driver: Driver
     replicas: Mapping[Shard, Replica]
-    leaders: LeaderClient
+    leaders: LeaderClient[Request, Response]
     decisions: Decisions
     push_after: Seconds
 
@@ -104,7 +103,7 @@ class Pushes:
         transactions = replica.machine.transactions
         prepared = transactions.prepared.get(txn)
         end = transactions.unresolved_commits.get(txn)
-        coroutine: Coroutine[Any, Any, Any]
+        coroutine: Coroutine[object, None, object]
         if prepared is not None:
             anchor = prepared.command.anchor
             needed = (anchor, *prepared.command.participants)
@@ -181,7 +180,7 @@ class Pushes:
         )
 
     async def _drive(self, steps: Steps[Result]) -> Result:
-        response: Any = None
+        response: Response | list[Response | BaseException] | None = None
         while True:
             try:
                 step = steps.send(response)
@@ -192,7 +191,7 @@ class Pushes:
             if isinstance(step, list):
                 # Send to all participants, even if one of them is unreachable.
                 response = await asyncio.gather(
-                    *(self.leaders.ask(ask.shard, ask.request, until) for ask in step), return_exceptions=True
+                    *(self._ask(ask, until) for ask in step), return_exceptions=True
                 )
                 for error in response:
                     if isinstance(error, BaseException) and not isinstance(error, KvnodeError | NotSent):
@@ -200,7 +199,11 @@ class Pushes:
             elif isinstance(step.request, ForgetCommand):
                 self.decisions.forget(step.shard, step.request.transactions)
             else:
-                response = await self.leaders.ask(step.shard, step.request, until)
+                response = await self._ask(step, until)
+
+    def _ask(self, ask: ShardRequest, until: Seconds) -> asyncio.Future[Response]:
+        assert not isinstance(ask.request, ForgetCommand)
+        return self.leaders.ask(ask.shard, ask.request, until)
 
 
 @contextmanager

@@ -6,8 +6,6 @@ the leader of the anchor shard. A read-only transaction is first tried without l
 
 from __future__ import annotations
 
-from typing import Any
-
 from kvnode.codec.messages import Command, TransactCommand, TransactionPart, TxnRequest, TxnResponse
 from kvnode.codec.protobuf import Message
 from kvnode.errors import InvalidRequest, KvnodeError
@@ -19,6 +17,7 @@ from kvnode.routing.reads import ShardRead
 from kvnode.routing.responses import add_text
 from kvnode.routing.writes import StrongWrite, reused_request_id
 from kvnode.runtime.request_context import RequestContext
+from kvnode.shard.apply_result import ApplyResult
 from kvnode.shard.client_sessions import TxnResult
 from kvnode.shard.evaluate import ReadSet, locks_of
 from kvnode.shard.replica import Replica
@@ -33,7 +32,7 @@ READS_MAX = 4
 """The number of lock-free attempts of a read-only transaction within one shard before it takes locks."""
 
 
-class Transaction(Operation):
+class Transaction(Operation[bytes]):
     """A validated `KV.Txn` request."""
 
     def __init__(
@@ -79,7 +78,9 @@ class Transaction(Operation):
                 Coordinate(self.services, self.context, self._coordinators, request, parts), self._on_response
             )
         elif isinstance(plan, Forward):
-            self.forward(parts.anchor, plan.to, "Txn", request.encode(), is_write=not parts.reads_only)
+            self.forward(
+                parts.anchor, plan.to, "Txn", request.encode(), self.finish, is_write=not parts.reads_only
+            )
         else:
             assert isinstance(plan, WaitForLeader)
             self.wait_for_leader(plan)
@@ -101,7 +102,7 @@ class Transaction(Operation):
         if not self.maybe_answer_retry(error, self._parts.anchor, request_id):
             super().fail(error)
 
-    def on_result(self, replica: Replica, result: Any) -> None:
+    def on_result(self, replica: Replica, result: ApplyResult) -> None:
         """Respond with the result that the anchor has stored for an earlier attempt."""
         if not isinstance(result, TxnResult):
             raise reused_request_id()
@@ -152,7 +153,7 @@ class _Transact(StrongWrite):
         """Return a `TransactCommand`."""
         return Command(transact=TransactCommand(part=self._part), request=self._txn.request)
 
-    def response(self, replica: Replica, result: Any) -> Message:
+    def response(self, replica: Replica, result: ApplyResult) -> Message:
         """Return the complete `TxnResponse`."""
         if not isinstance(result, TxnResult):
             raise InvalidRequest(
@@ -166,7 +167,7 @@ class _Transact(StrongWrite):
         return _complete(self._txn, response)
 
 
-class _ReadOneShard(ShardRead):
+class _ReadOneShard(ShardRead[TxnResponse | bytes | None]):
     """Runs a read-only transaction in one shard with ReadIndex. The result is None if writers interfere."""
 
     def __init__(
@@ -187,7 +188,7 @@ class _ReadOneShard(ShardRead):
 
     def forward_to(self, node: NodeName) -> None:
         """Forward the transaction."""
-        self.forward(self.read.shard, node, "Txn", self._request.encode(), is_write=False)
+        self.forward(self.read.shard, node, "Txn", self._request.encode(), self.finish, is_write=False)
 
     def first_rows(self) -> RowSet:
         """Return the rows of both branches."""

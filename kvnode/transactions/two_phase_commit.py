@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from kvnode.observability.recorder import Recorder
 from kvnode.peer.relay import Relay
+from kvnode.protocol.two_phase_commit.messages import Request, Response
 from kvnode.routing.leader_client import LeaderClient
 from kvnode.routing.operation import Services
 from kvnode.runtime.lifecycle import Subsystem
@@ -34,7 +35,7 @@ class TwoPhaseCommit(Subsystem):
         self._decisions = decisions = Decisions(driver, clock)
         # A prepare need not wait longer than `push_after`, because its transaction is being pushed by then.
         self.participants = Participants(me, services, relay, decisions, push_after, recorder)
-        leaders = LeaderClient(
+        leaders: LeaderClient[Request, Response] = LeaderClient(
             services.shard_map, services.router.leader_of, self.participants.send, driver.loop, rng
         )
         self.coordinators = Coordinators(

@@ -29,7 +29,7 @@ from kvnode.protocol.two_phase_commit.messages import ShardRequest, txn_of
 from kvnode.shard.apply_result import ApplyResult, Decision
 from kvnode.shard.evaluate import locks_of
 from kvnode.shard.state_machine import StateMachine
-from kvnode.shard.transaction_requests import STEPS
+from kvnode.shard.transaction_requests import steps_of
 from kvnode.shard.transaction_table import Locked, TransactionTable
 from kvnode.storage.memtable import Table
 from kvnode.types import Entry, Hlc, Shard, Txn
@@ -252,7 +252,7 @@ class PureShards:
                 vote_of=shard.machine.vote_of,
                 clients=shard.machine.clients,
             )
-        steps = STEPS[type(request)](request, seen)
+        steps = steps_of(request, seen)
         answer: Any
         try:
             while True:

@@ -5,33 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from kvapi.v1 import backup_peer_pb2
-from kvnode.errors import KvnodeError
 
 from .quorums import quorum_time
 
 if TYPE_CHECKING:
     from kvnode.node import Node
-    from kvnode.shard.replica import Replica
 
-    from .limit_invariants import LimitInvariants
     from .machine import SimNode
     from .world import World
-
-
-def watch_deadlines(bounds: LimitInvariants, node: Node) -> None:
-    """Record the deadline of each proposal that a coroutine makes. An operation has its own."""
-    propose = node.serving.local.propose
-
-    async def propose_and_note(replica: Replica, command: Any, context: Any) -> Any:
-        # No other task runs between here and the proposal.
-        bounds.deadline = context.deadline
-        try:
-            return await propose(replica, command, context)
-        except KvnodeError:
-            bounds.deadline = None
-            raise
-
-    node.serving.local.propose = propose_and_note  # type: ignore[method-assign]
 
 
 def watch_backups(world: World, sim: SimNode, node: Node) -> None:

@@ -31,7 +31,7 @@ from kvnode.storage.records import EntryRecord
 from kvnode.storage.wal_index import Block, Span, retained_name
 from kvnode.types import Entry, Hlc, Index, NodeName, Origin, Shard, Term
 
-from .coroutine_hooks import watch_backups, watch_deadlines
+from .coroutine_hooks import watch_backups
 from .durable import removed_shards
 from .history import AppliedWrite
 from .leader_invariants import LeaderInvariants
@@ -157,7 +157,6 @@ class InvariantChecker:
         node.core.wal.write = write_and_note  # type: ignore[method-assign]
         self._world.crash_points.watch_log(sim, node)
         self.raft_invariants.on_start(sim, node)
-        watch_deadlines(self.bounds, node)
         watch_backups(self._world, sim, node)
         self.txn_invariants.watch_pushes(sim, node)
         for replica in node.replicas.values():

@@ -184,8 +184,6 @@ class LimitInvariants:
     def __init__(self, world: World) -> None:
         self._world = world
         self._full: dict[tuple[NodeName, Shard | None, str], None] = {}
-        self.deadline: Seconds | None = None
-        """The deadline of the request that is being proposed in the current callback."""
 
     def watch(self, sim: SimNode, node: Node, replica: Replica) -> None:
         """Check the replica's queues on each call of `ready`, and the deadline of each proposal."""
@@ -213,10 +211,6 @@ class LimitInvariants:
             return due
 
         def propose_and_check(proposals: Any) -> None:
-            deadline = self.deadline
-            self.deadline = None
-            if deadline is not None:
-                self.check_deadline(sim, node.loop.time(), deadline)
             for waiter, _ in proposals:
                 if isinstance(waiter, Operation):
                     self.check_deadline(sim, node.loop.time(), waiter.context.deadline)

@@ -10,6 +10,7 @@ from typing import Any
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode.protocol.two_phase_commit.participant import State
+from kvnode.routing import coroutines
 from kvnode.types import Txn
 from tests.sim.loop import SimulatedLoop, run
 from tests.support import router_harness
@@ -68,7 +69,7 @@ class TwoPhaseHarness(RouterHarness):
         """Propose a command directly to the shard's log and return its result."""
         fields = {name: to_library(value) for name, value in operation.items()}
         command = to_generated(replication_pb2.Command(**fields))
-        return await self.local.propose(self.replicas[shard], command, self.context())
+        return await coroutines.propose(self.services, self.replicas[shard], command, self.context())
 
     async def prepare(
         self, txn: Txn, work: Part, shard: int = 0, anchor: int = 0, participants: tuple[int, ...] = (0, 1)

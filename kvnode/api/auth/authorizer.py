@@ -7,7 +7,7 @@ of `KV`, and `interceptor` to all other methods.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final, TypeAlias
 
 import kvwire
 from kvapi.v1 import members_pb2, observability_pb2
@@ -16,13 +16,17 @@ from kvnode.api.auth.policy import DENY_ALL, POLICIES
 from kvnode.api.methods import may_write, request_size_bytes_max
 from kvnode.api.validation.malformed import MalformedRequest
 from kvnode.codec.messages import BatchRequest, KeyspaceRequest
+from kvnode.codec.protobuf import AnyMessage
 from kvnode.errors import KvnodeError, OutcomeUnknown, PermissionDenied, Unauthenticated, Unavailable
 from kvnode.grpc_status import finish
+from kvnode.observability.rpc import Metadata
 from kvnode.security.audit import CHANGE, REFUSED, WRITE
-from kvnode.security.authenticator import Authenticator
+from kvnode.security.authenticator import Authenticator, Connection
 from kvnode.security.principal import ANONYMOUS, Principal
 
-InlineHandler = Callable[[kvwire.ServerCall, Any], bool]
+Parsed: TypeAlias = AnyMessage | MalformedRequest
+"""The result of a method's deserializer."""
+InlineHandler = Callable[[kvwire.ServerCall, bytes | AnyMessage], bool]
 """The inline handler of a stream, which receives the call and a message, either as bytes or parsed."""
 
 AUDITED_SIZE_MAX: Final = 4_096
@@ -48,7 +52,7 @@ class MethodAuthorizer:
         """
         self._last: tuple[object, object, float, object, Principal] = (None, None, 0.0, None, ANONYMOUS)
 
-    def authenticate(self, connection: Any, metadata: Any, peer: str) -> Principal:
+    def authenticate(self, connection: Connection, metadata: Metadata, peer: str) -> Principal:
         """Authenticate the caller, check that it has the method's permission, and return it.
 
         Raise the errors of `Authenticator.authenticate`, or that of `policy.denied`.
@@ -78,7 +82,7 @@ class MethodAuthorizer:
             self._last = link, metadata, read_at, rules, caller
         return caller
 
-    def authorize(self, caller: Principal, request: Any) -> None:
+    def authorize(self, caller: Principal, request: Parsed) -> None:
         """Raise an error if the method's rule does not allow the caller to make this request."""
         if caller is ANONYMOUS or self.policy.rule is None or type(request) is MalformedRequest:
             return
@@ -92,7 +96,7 @@ class MethodAuthorizer:
                 )
 
     def reauthorize(
-        self, before: Principal, connection: Any, metadata: Any, peer: str, request: Any
+        self, before: Principal, connection: Connection, metadata: Metadata, peer: str, request: Parsed | None
     ) -> Principal:
         """Authorize a call in flight again, and return its caller with the current permissions.
 
@@ -151,16 +155,16 @@ class MethodAuthorizer:
         )
 
     def handle_stream_message(
-        self, parse: Callable[[bytes], Any], inner: InlineHandler, call: kvwire.ServerCall, message: bytes
+        self, parse: Callable[[bytes], Parsed], inner: InlineHandler, call: kvwire.ServerCall, message: bytes
     ) -> bool:
         """Authorize one message of a stream, and pass it to the inline handler `inner`."""
-        passed: Any = message
+        passed: bytes | AnyMessage = message
         try:
             caller = self.caller_of(call)
             if caller is not ANONYMOUS:
                 request = parse(message)
                 self.authorize(caller, request)
-                if type(request) is not MalformedRequest:
+                if not isinstance(request, MalformedRequest):
                     passed = request
         except KvnodeError as error:
             finish(call, self.audit_denial(error, call.protocol.peer))
@@ -168,13 +172,13 @@ class MethodAuthorizer:
         return inner(call, passed)
 
 
-def _lists_lease_keys(request: Any) -> bool:
+def _lists_lease_keys(request: Parsed | None) -> bool:
     """Return True if the response has keys that the leader checks against the caller's earlier prefixes."""
     asked = request.lease_time_to_live if isinstance(request, KeyspaceRequest) else None
     return asked is not None and asked.keys
 
 
-def _revocation_error(denial: KvnodeError, request: Any) -> KvnodeError:
+def _revocation_error(denial: KvnodeError, request: Parsed | None) -> KvnodeError:
     """Return the error for an authorized call that is no longer allowed. `request` is None for a stream."""
     if may_write(request):
         # Clients treat a denial as definite, but the write may already be in a log.

@@ -7,7 +7,6 @@ caller that has lost the permission for it.
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
 
 import kvwire
 from kvapi.v1 import kv_pb2
@@ -17,16 +16,16 @@ from kvnode.api.auth.authorizer import MethodAuthorizer
 from kvnode.api.auth.describe import describe
 from kvnode.api.client_calls import ClientCall, WireCall
 from kvnode.api.kv_service import KvService
-from kvnode.api.methods import Method
+from kvnode.api.methods import KvRequest, Method
 from kvnode.api.validation import kv
 from kvnode.codec.messages import BatchOperation, BatchRequest, BatchResponse, BatchResult, KeyspaceRequest
 from kvnode.errors import KvnodeError
 from kvnode.grpc_status import to_operation_error
 from kvnode.observability.outcomes import outcome_of
-from kvnode.observability.rpc import Trailers
+from kvnode.observability.rpc import Metadata, Trailers
 from kvnode.runtime.call import Call
 from kvnode.runtime.response_memory import Claim
-from kvnode.security.authenticator import Authenticator
+from kvnode.security.authenticator import Authenticator, Connection
 from kvnode.security.principal import ANONYMOUS, Principal
 
 
@@ -109,10 +108,10 @@ class KvGuard:
     def _check_still_open(
         self,
         admitted_under: object,
-        connection: Any,
-        metadata: Any,
+        connection: Connection,
+        metadata: Metadata,
         peer: str,
-        request: Any,
+        request: KvRequest,
         outcome: bytes | KvnodeError,
     ) -> bytes | KvnodeError:
         """Return the outcome of an anonymous call, or an error if its keyspace has got a user meanwhile."""
@@ -133,7 +132,7 @@ class _AuthorizedCall(Call):
         authorizer: MethodAuthorizer,
         caller: Principal,
         call: ClientCall,
-        request: Any,
+        request: KvRequest,
         is_audited: bool,
     ) -> None:
         """Authorize the request, or raise the denial. Denied parts of a batch or renewal are removed."""

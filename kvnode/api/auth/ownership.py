@@ -7,9 +7,9 @@ that has authenticated the caller does this. It forwards the bound request.
 from __future__ import annotations
 
 import hashlib
-from typing import Any
 
 from kvnode.api.auth.policy import key_of, prefix_of
+from kvnode.api.methods import KvRequest
 from kvnode.api.validation.kv import REQUEST_SESSION_SIZE_BYTES
 from kvnode.api.validation.txn import request_of
 from kvnode.codec.messages import (
@@ -27,7 +27,7 @@ from kvnode.codec.messages import (
 from kvnode.shard.keyspace.requests import Footprint
 
 
-def bind(request: Any, owner: int) -> None:
+def bind(request: KvRequest | None, owner: int) -> None:
     """Bind the identifiers of an authorized request to the user with the number `owner`. Call this once."""
     if isinstance(request, BatchRequest):
         for operation in request.operations:
@@ -50,14 +50,14 @@ def _reservation_id(chosen: bytes, owner: int) -> bytes:
     return hashlib.blake2b(b"%d %b" % (owner, chosen), digest_size=REQUEST_SESSION_SIZE_BYTES).digest()
 
 
-def _bind_request_id(request_id: RequestId | None, owner: int, request: Any) -> None:
+def _bind_request_id(request_id: RequestId | None, owner: int, request: KvRequest | None) -> None:
     if request_id is not None:
         named = b"".join([len(key).to_bytes(4, "big") + key for key in _keys_of(request)])
         request_id.owner = owner
         request_id.keys_digest = int.from_bytes(hashlib.blake2b(named, digest_size=8).digest(), "big")
 
 
-def _keys_of(request: Any) -> list[bytes]:
+def _keys_of(request: KvRequest | None) -> list[bytes]:
     """Return the keys and bounds on which the authorization of a request depends."""
     if isinstance(request, (PutRequest, GetRequest, DeleteRequest, IncrementRequest)):
         return [key_of(request)]

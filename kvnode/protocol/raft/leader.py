@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from kvapi.v1 import election_pb2
 from kvnode.codec.messages import LogEntry, ShardAppend, ShardAppendResult
@@ -20,6 +20,7 @@ from kvnode.protocol.raft.messages import OutgoingRequest
 from kvnode.protocol.raft.progress import Mode, Progress
 from kvnode.protocol.raft.quorum import majority, reached_by_majority
 from kvnode.protocol.raft.role import ENTRY_COMMAND, Role
+from kvnode.protocol.waiter import Waiter
 from kvnode.types import Entry, Index, NodeName, Seconds, Term
 
 if TYPE_CHECKING:
@@ -41,7 +42,7 @@ class ReadReady:
 
     __slots__ = ("index", "token")
 
-    def __init__(self, token: Any, index: Index | None) -> None:
+    def __init__(self, token: Waiter[Index], index: Index | None) -> None:
         self.token = token
         self.index = index
 
@@ -51,7 +52,7 @@ class PendingRead:
 
     __slots__ = ("index", "round", "token")
 
-    def __init__(self, token: Any, index: Index | None) -> None:
+    def __init__(self, token: Waiter[Index], index: Index | None) -> None:
         self.token = token
         self.index = index
         """The commit index on arrival, or None if this term had no committed entry (section 6.4, step 1)."""
@@ -405,7 +406,7 @@ def has_committed_in_term(r: Raft) -> bool:
     return r.commit >= r.term_start_index
 
 
-def on_read(r: Raft, token: object, now: Seconds) -> None:
+def on_read(r: Raft, token: Waiter[Index], now: Seconds) -> None:
     """Start a strong read.
 
     Without a leader lease it needs a heartbeat round that starts later (section 6.4, step 3).

@@ -8,7 +8,7 @@ ignored.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -31,6 +31,7 @@ from kvnode.protocol.two_phase_commit.messages import (
     FAILED,
     PREPARED,
     NotSent,
+    Response,
     ShardRequest,
     forget,
     id_of,
@@ -98,7 +99,7 @@ class Attempt:
         return self._requests(self.machine.begin())
 
     def on_answer(
-        self, sent: ShardRequest, answer: Any, is_only_copy: bool = False
+        self, sent: ShardRequest, answer: Response | KvnodeError | NotSent, is_only_copy: bool = False
     ) -> tuple[ShardRequest, ...]:
         """Handle a shard's response to a request, or the error with which the request failed.
 
@@ -106,9 +107,11 @@ class Attempt:
         refused prepare prove that the shard never votes.
         """
         if isinstance(sent.request, PrepareRequest):
+            assert isinstance(answer, (PrepareResponse, KvnodeError, NotSent))
             is_preparing = self.machine.state is State.PREPARING
             return self._on_vote(sent.shard, answer, is_only_copy) if is_preparing else ()
         if isinstance(sent.request, DecideRequest):
+            assert isinstance(answer, (DecideResponse, KvnodeError, NotSent))
             return self._on_decided(answer) if self.machine.awaits_decision else ()
         # A participant that misses the outcome asks the anchor for it, or the anchor resends it (`push.py`).
         return () if isinstance(answer, Exception) else self._requests(self.machine.on_resolved(sent.shard))

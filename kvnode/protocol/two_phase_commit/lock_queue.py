@@ -16,6 +16,7 @@ from bisect import insort
 from collections.abc import Callable, Iterator
 
 from kvnode.protocol.two_phase_commit.locks import HOLDERS_PER_UNIT, WORK_COUNTED_MIN, LockIndex, Locks
+from kvnode.protocol.waiter import Waiter as Token
 from kvnode.types import Txn
 
 
@@ -24,7 +25,7 @@ class Waiter:
 
     __slots__ = ("age", "ahead", "blocker", "is_next", "is_queued", "me", "number", "token", "wanted")
 
-    def __init__(self, age: Txn, wanted: Locks, me: Txn | None, token: object) -> None:
+    def __init__(self, age: Txn, wanted: Locks, me: Txn | None, token: Token[None]) -> None:
         """Create a waiter.
 
         `me` is the transaction that will hold the locks, or None for a write that takes none.

@@ -5,7 +5,21 @@ from __future__ import annotations
 from typing import Any, Final
 
 from kvapi.v1 import two_phase_commit_pb2
-from kvnode.codec.messages import EarlyCommit, ForgetCommand, ResolveRequest, TransactionId
+from kvnode.codec.messages import (
+    CollectRequest,
+    CollectResponse,
+    DecideRequest,
+    DecideResponse,
+    EarlyCommit,
+    ForgetCommand,
+    PrepareRequest,
+    PrepareResponse,
+    ResolveRequest,
+    ResolveResponse,
+    TransactionId,
+    TransactionStatusRequest,
+    TransactionStatusResponse,
+)
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.types import Hlc, Shard, Txn, Value
 
@@ -22,13 +36,19 @@ STATES: Final[dict[State, two_phase_commit_pb2.TransactionState]] = {
 """The protobuf value of each state that a transaction can have in a shard."""
 _new_tuple: Final[Any] = tuple.__new__
 
+StepRequest = PrepareRequest | DecideRequest | ResolveRequest | TransactionStatusRequest
+StepResponse = PrepareResponse | DecideResponse | ResolveResponse | TransactionStatusResponse
+Request = StepRequest | CollectRequest
+"""A request of the service `TwoPhaseCommit`."""
+Response = StepResponse | CollectResponse
+
 
 class ShardRequest(Value):
     """An idempotent request to a shard's leader, which is retried until it gets a response or times out."""
 
     __slots__ = ("request", "shard")
 
-    def __init__(self, shard: Shard, request: Any) -> None:
+    def __init__(self, shard: Shard, request: Request | ForgetCommand) -> None:
         self.shard = shard
         self.request = request
 

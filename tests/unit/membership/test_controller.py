@@ -55,7 +55,7 @@ def controller_of_n3(peers: Peers, epochs: list[int], refusing: Collection[str] 
     headers = SimpleNamespace(me="n3", incarnations=SimpleNamespace(forget_others=lambda uids: None))
     stubs: dict[str, Any] = {
         "driver": driver,
-        "local": SimpleNamespace(replicas={}),
+        "services": SimpleNamespace(local=SimpleNamespace(replicas={})),
         "headers": headers,
         "transport": peers,
     }

@@ -16,6 +16,7 @@ from kvnode.api.kv_service import STARTS_PER_ITERATION
 from kvnode.errors import Corrupt, InvalidRequest, KvnodeError, OutcomeUnknown, Overloaded
 from kvnode.node import Node
 from kvnode.protocol.raft import leader as raft_leader
+from kvnode.routing import coroutines
 from kvnode.runtime.request_context import RequestContext
 from tests.support.in_memory_cluster import InMemoryCluster, on_in_memory_cluster
 from tests.support.messages import to_generated
@@ -51,7 +52,9 @@ def start(node: Node, request: Any) -> asyncio.Task[Any]:
 async def propose(node: Node, shard: int, **command: Any) -> None:
     """Propose a command to the shard's log, as a remote coordinator's request would."""
     generated = to_generated(replication_pb2.Command(**command))
-    await node.serving.local.propose(node.replicas[shard], generated, RequestContext(node.loop.time() + 5))
+    await coroutines.propose(
+        node.serving.kv.services, node.replicas[shard], generated, RequestContext(node.loop.time() + 5)
+    )
 
 
 @on_in_memory_cluster

@@ -1,0 +1,20 @@
+"""The interface of the objects that wait for a result of a protocol core or of an operation."""
+
+from __future__ import annotations
+
+from typing import Protocol, TypeVar
+
+from kvnode.errors import KvnodeError
+
+T_contra = TypeVar("T_contra", contravariant=True)
+
+
+class Waiter(Protocol[T_contra]):
+    """An object that accepts one result or error, like a future. It may have been abandoned.
+
+    The protocol cores only store it as a token. `runtime.waiters.resolve` completes it.
+    """
+
+    def done(self) -> bool: ...
+    def set_result(self, result: T_contra, /) -> None: ...
+    def set_exception(self, error: KvnodeError, /) -> None: ...
