@@ -7,10 +7,51 @@ request.
 
 from __future__ import annotations
 
+from enum import StrEnum
 from typing import ClassVar
 
 DOMAIN = "kvnode"
 """The `google.rpc.ErrorInfo.domain` of every error."""
+
+
+class ErrorKind(StrEnum):
+    """The metadata `kind` of an error. Peers and kvctl read the values, and `etcd.errors` translates them."""
+
+    ACTIVE = "active"
+    AUTH_DISABLED = "auth_disabled"
+    AUTH_FAILED = "auth_failed"
+    BAD_TRANSFEREE = "bad_transferee"
+    COMPACTED = "compacted"
+    DIVERGED = "diverged"
+    DUPLICATE_KEY = "duplicate_key"
+    ELECTION_NO_LEADER = "election_no_leader"
+    ELECTION_NOT_LEADER = "election_not_leader"
+    EMPTY_KEY = "empty_key"
+    EXISTS = "exists"
+    FLUSH = "flush"
+    FOLLOWING = "following"
+    FUTURE_REVISION = "future_revision"
+    INVALID_SORT = "invalid_sort"
+    KEY_NOT_FOUND = "key_not_found"
+    LEASE_EXISTS = "lease_exists"
+    LEASE_NOT_FOUND = "lease_not_found"
+    LEASE_PROVIDED = "lease_provided"
+    LOCK_LEASE_NOT_FOUND = "lock_lease_not_found"
+    MALFORMED = "malformed"
+    MISSING = "missing"
+    MISSING_LEADER_KEY = "missing_leader_key"
+    NO_TOKEN = "no_token"
+    NO_USER = "no_user"
+    NOT_EMPTY = "not_empty"
+    NOT_LEADER = "not_leader"
+    RESUME = "resume"
+    SESSION_EXPIRED = "session_expired"
+    TOO_LARGE = "too_large"
+    TOO_MANY_OPERATIONS = "too_many_operations"
+    TOO_MUCH_WORK = "too_much_work"
+    TTL_TOO_LARGE = "ttl_too_large"
+    UNSUPPORTED = "unsupported"
+    VALUE_PROVIDED = "value_provided"
 
 
 class KvnodeError(Exception):
@@ -154,7 +195,7 @@ class Compacted(KvnodeError):
 
 
 class KeyspaceError(KvnodeError):
-    """A keyspace has refused a request. The metadata `kind` selects etcd's error (`kvnode.etcd.errors`)."""
+    """A keyspace has refused a request. The metadata `kind` is an `ErrorKind`, which selects etcd's error."""
 
     code = 9
     reason = "KEYSPACE_ERROR"

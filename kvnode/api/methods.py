@@ -22,7 +22,7 @@ from kvnode.codec.messages import (
     RangeRequest,
     TxnRequest,
 )
-from kvnode.errors import InvalidRequest, KeyspaceError
+from kvnode.errors import ErrorKind, InvalidRequest, KeyspaceError
 from kvnode.shard.keyspace.kinds import is_logged
 
 LeaseRequest: TypeAlias = (
@@ -101,7 +101,7 @@ class Method:
             if self.service == KEYSPACES_SERVICE:
                 raise KeyspaceError(
                     f"the request has more than {self._parts_max} nested messages; split it",
-                    kind="too_many_operations",
+                    kind=ErrorKind.TOO_MANY_OPERATIONS,
                 ) from None
             raise InvalidRequest(
                 "request",

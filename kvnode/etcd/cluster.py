@@ -11,6 +11,7 @@ from kvcommon.credentials import TOKEN_FORM
 from kvnode.api.auth.authorizer import MethodAuthorizer
 from kvnode.codec.messages import KeyspaceStatus
 from kvnode.errors import (
+    ErrorKind,
     InvalidRequest,
     KeyspaceError,
     KvnodeError,
@@ -72,7 +73,8 @@ async def alarm(session: Session, request: etcd_pb2.EtcdAlarmRequest) -> etcd_pb
     found = await session.status()
     if request.action == request.ACTIVATE:
         raise KeyspaceError(
-            "kvnode raises its alarms itself; to rehearse a full disk, use: kvctl fault", kind="unsupported"
+            "kvnode raises its alarms itself; to rehearse a full disk, use: kvctl fault",
+            kind=ErrorKind.UNSUPPORTED,
         )
     response = etcd_pb2.EtcdAlarmResponse(header=library_header(found.header))
     if found.is_full and request.action == request.GET and request.alarm in (0, NOSPACE):
@@ -113,15 +115,15 @@ async def move_leader(
 
 async def _transfer(session: Session, found: KeyspaceStatus, to: str) -> None:
     if not to:
-        raise KeyspaceError("no member has this id; see etcdctl member list", kind="bad_transferee")
+        raise KeyspaceError("no member has this id; see etcdctl member list", kind=ErrorKind.BAD_TRANSFEREE)
     try:
         await session.backend.shards.transfer_leadership(
             cluster_pb2.TransferLeadershipRequest(shard=found.shard, to=to)
         )
     except NotLeader as error:
-        raise KeyspaceError(error.message, kind="not_leader") from None
+        raise KeyspaceError(error.message, kind=ErrorKind.NOT_LEADER) from None
     except InvalidRequest as error:
-        raise KeyspaceError(error.message, kind="bad_transferee") from None
+        raise KeyspaceError(error.message, kind=ErrorKind.BAD_TRANSFEREE) from None
 
 
 async def authenticate(
@@ -133,7 +135,7 @@ async def authenticate(
     is_token = TOKEN_FORM.fullmatch(token) is not None
     if not backend.authenticator.has_users(backend.keyspace):
         if not is_token or backend.keyspace in backend.authenticator.ports:
-            raise KeyspaceError("this port has no users; connect without one", kind="auth_disabled")
+            raise KeyspaceError("this port has no users; connect without one", kind=ErrorKind.AUTH_DISABLED)
     user = f"{backend.keyspace}/{request.name}"
     try:
         token = token if is_token else await _log_in(session, user, request.password)
@@ -141,7 +143,7 @@ async def authenticate(
         if as_user.caller().user not in (user, request.name) or not request.name:
             raise Unauthenticated("the token belongs to another user")
     except Unauthenticated as error:
-        raise KeyspaceError(error.message, kind="auth_failed") from None
+        raise KeyspaceError(error.message, kind=ErrorKind.AUTH_FAILED) from None
     header = etcd_pb2.EtcdResponseHeader(member_id=backend.member)
     with suppress(PermissionDenied):  # A user without a role in the keyspace can log in, but see nothing.
         header = library_header((await as_user.status()).header)

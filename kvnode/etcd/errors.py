@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from google.rpc import error_details_pb2
 from grpc import StatusCode
 
-from kvnode.errors import KvnodeError
+from kvnode.errors import ErrorKind, KvnodeError
 from kvnode.grpc_status import CODES, DETAILS_KEY, to_status
 
 
@@ -31,42 +31,48 @@ TIMED_OUT: Final = _status(StatusCode.UNAVAILABLE, "etcdserver: request timed ou
 PERMISSION_DENIED: Final = _status(StatusCode.PERMISSION_DENIED, "etcdserver: permission denied")
 
 BY_KIND: Final[Mapping[str, EtcdStatus]] = {
-    "empty_key": _status(StatusCode.INVALID_ARGUMENT, "etcdserver: key is not provided"),
-    "key_not_found": _status(StatusCode.INVALID_ARGUMENT, "etcdserver: key not found"),
-    "value_provided": _status(StatusCode.INVALID_ARGUMENT, "etcdserver: value is provided"),
-    "lease_provided": _status(StatusCode.INVALID_ARGUMENT, "etcdserver: lease is provided"),
-    "too_many_operations": _status(
+    ErrorKind.EMPTY_KEY: _status(StatusCode.INVALID_ARGUMENT, "etcdserver: key is not provided"),
+    ErrorKind.KEY_NOT_FOUND: _status(StatusCode.INVALID_ARGUMENT, "etcdserver: key not found"),
+    ErrorKind.VALUE_PROVIDED: _status(StatusCode.INVALID_ARGUMENT, "etcdserver: value is provided"),
+    ErrorKind.LEASE_PROVIDED: _status(StatusCode.INVALID_ARGUMENT, "etcdserver: lease is provided"),
+    ErrorKind.TOO_MANY_OPERATIONS: _status(
         StatusCode.INVALID_ARGUMENT, "etcdserver: too many operations in txn request"
     ),
-    "duplicate_key": _status(StatusCode.INVALID_ARGUMENT, "etcdserver: duplicate key given in txn request"),
-    "invalid_sort": _status(StatusCode.INVALID_ARGUMENT, "etcdserver: invalid sort option"),
-    "too_large": _status(StatusCode.INVALID_ARGUMENT, "etcdserver: request is too large"),
-    "compacted": _status(StatusCode.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted"),
-    "future_revision": _status(
+    ErrorKind.DUPLICATE_KEY: _status(
+        StatusCode.INVALID_ARGUMENT, "etcdserver: duplicate key given in txn request"
+    ),
+    ErrorKind.INVALID_SORT: _status(StatusCode.INVALID_ARGUMENT, "etcdserver: invalid sort option"),
+    ErrorKind.TOO_LARGE: _status(StatusCode.INVALID_ARGUMENT, "etcdserver: request is too large"),
+    ErrorKind.COMPACTED: _status(
+        StatusCode.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted"
+    ),
+    ErrorKind.FUTURE_REVISION: _status(
         StatusCode.OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision"
     ),
-    "lease_not_found": _status(StatusCode.NOT_FOUND, "etcdserver: requested lease not found"),
-    "lease_exists": _status(StatusCode.FAILED_PRECONDITION, "etcdserver: lease already exists"),
-    "ttl_too_large": _status(StatusCode.OUT_OF_RANGE, "etcdserver: too large lease TTL"),
-    "auth_disabled": _status(StatusCode.FAILED_PRECONDITION, "etcdserver: authentication is not enabled"),
-    "auth_failed": _status(
+    ErrorKind.LEASE_NOT_FOUND: _status(StatusCode.NOT_FOUND, "etcdserver: requested lease not found"),
+    ErrorKind.LEASE_EXISTS: _status(StatusCode.FAILED_PRECONDITION, "etcdserver: lease already exists"),
+    ErrorKind.TTL_TOO_LARGE: _status(StatusCode.OUT_OF_RANGE, "etcdserver: too large lease TTL"),
+    ErrorKind.AUTH_DISABLED: _status(
+        StatusCode.FAILED_PRECONDITION, "etcdserver: authentication is not enabled"
+    ),
+    ErrorKind.AUTH_FAILED: _status(
         StatusCode.INVALID_ARGUMENT, "etcdserver: authentication failed, invalid user ID or password"
     ),
-    "no_user": _status(StatusCode.INVALID_ARGUMENT, "etcdserver: user name is empty"),
-    "no_token": PERMISSION_DENIED,
-    "bad_transferee": _status(StatusCode.FAILED_PRECONDITION, "etcdserver: bad leader transferee"),
-    "not_leader": _status(StatusCode.FAILED_PRECONDITION, "etcdserver: not leader"),
-    "election_no_leader": _status(StatusCode.UNKNOWN, "election: no leader"),
-    "election_not_leader": _status(StatusCode.UNKNOWN, "election: not leader"),
-    "session_expired": _status(StatusCode.UNKNOWN, "mutex: session is expired"),
-    "missing_leader_key": _status(StatusCode.UNKNOWN, '"leader" field must be provided'),
-    "lock_lease_not_found": _status(StatusCode.UNKNOWN, "etcdserver: requested lease not found"),
+    ErrorKind.NO_USER: _status(StatusCode.INVALID_ARGUMENT, "etcdserver: user name is empty"),
+    ErrorKind.NO_TOKEN: PERMISSION_DENIED,
+    ErrorKind.BAD_TRANSFEREE: _status(StatusCode.FAILED_PRECONDITION, "etcdserver: bad leader transferee"),
+    ErrorKind.NOT_LEADER: _status(StatusCode.FAILED_PRECONDITION, "etcdserver: not leader"),
+    ErrorKind.ELECTION_NO_LEADER: _status(StatusCode.UNKNOWN, "election: no leader"),
+    ErrorKind.ELECTION_NOT_LEADER: _status(StatusCode.UNKNOWN, "election: not leader"),
+    ErrorKind.SESSION_EXPIRED: _status(StatusCode.UNKNOWN, "mutex: session is expired"),
+    ErrorKind.MISSING_LEADER_KEY: _status(StatusCode.UNKNOWN, '"leader" field must be provided'),
+    ErrorKind.LOCK_LEASE_NOT_FOUND: _status(StatusCode.UNKNOWN, "etcdserver: requested lease not found"),
     # etcd has no equivalent of the following errors, so their text is the node's own message.
-    "following": _status(StatusCode.UNAVAILABLE, ""),
-    "malformed": _status(StatusCode.INVALID_ARGUMENT, ""),
-    "resume": _status(StatusCode.UNAVAILABLE, ""),
-    "too_much_work": _status(StatusCode.RESOURCE_EXHAUSTED, ""),
-    "unsupported": _status(StatusCode.UNIMPLEMENTED, ""),
+    ErrorKind.FOLLOWING: _status(StatusCode.UNAVAILABLE, ""),
+    ErrorKind.MALFORMED: _status(StatusCode.INVALID_ARGUMENT, ""),
+    ErrorKind.RESUME: _status(StatusCode.UNAVAILABLE, ""),
+    ErrorKind.TOO_MUCH_WORK: _status(StatusCode.RESOURCE_EXHAUSTED, ""),
+    ErrorKind.UNSUPPORTED: _status(StatusCode.UNIMPLEMENTED, ""),
 }
 """The status for the metadata `kind` of an error."""
 

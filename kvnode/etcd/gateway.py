@@ -17,7 +17,7 @@ from grpc import StatusCode
 
 from kvnode.api.auth.authorizer import UNAUTHENTICATED_SIZE_BYTES_MAX
 from kvnode.codec.messages import KeyspaceDescribe, KeyspaceRequest
-from kvnode.errors import KeyspaceError, KvnodeError, OutcomeUnknown, PermissionDenied
+from kvnode.errors import ErrorKind, KeyspaceError, KvnodeError, OutcomeUnknown, PermissionDenied
 from kvnode.etcd import gateway_json
 from kvnode.etcd.calls import embed
 from kvnode.etcd.cluster import VERSION
@@ -236,7 +236,7 @@ async def _render(
         raise KeyspaceError(
             f"the response has {len(response)} bytes, but the JSON gateway's limit is "
             f"{RESPONSE_SIZE_BYTES_MAX}; read the range in pages with a limit, or use gRPC",
-            kind="too_much_work",
+            kind=ErrorKind.TOO_MUCH_WORK,
         )
     text = bytearray(before)
     turn_end = RENDERED_PER_TURN_BYTES

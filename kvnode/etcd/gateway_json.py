@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from google.protobuf.descriptor import FieldDescriptor
 
-from kvnode.errors import KeyspaceError
+from kvnode.errors import ErrorKind, KeyspaceError
 
 DEPTH_MAX: Final = 96
 """The nesting of objects and arrays in a request. A nested transaction takes three levels."""
@@ -35,12 +35,14 @@ _QUOTED_TYPES: Final = (FieldDescriptor.TYPE_INT64, FieldDescriptor.TYPE_UINT64)
 
 def malformed(message: str) -> KeyspaceError:
     """Return the error for a request that cannot be parsed."""
-    return KeyspaceError(message, kind="malformed")
+    return KeyspaceError(message, kind=ErrorKind.MALFORMED)
 
 
 def too_large(size_bytes_max: int) -> KeyspaceError:
     """Return the error for a request that exceeds the size limit."""
-    return KeyspaceError(f"the request has more than {size_bytes_max} bytes of JSON", kind="too_large")
+    return KeyspaceError(
+        f"the request has more than {size_bytes_max} bytes of JSON", kind=ErrorKind.TOO_LARGE
+    )
 
 
 class Splitter:

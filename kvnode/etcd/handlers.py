@@ -23,7 +23,7 @@ from kvnode.codec.messages import (
     KeyspaceResponse,
     KeyspaceStatus,
 )
-from kvnode.errors import KeyspaceError, Unavailable
+from kvnode.errors import ErrorKind, KeyspaceError, Unavailable
 from kvnode.etcd.calls import embed
 from kvnode.etcd.operations import header_of, keyspace_of
 from kvnode.etcd.watcher import KeyspaceWatcher, filter_of
@@ -143,7 +143,7 @@ class Handlers:
                 raise KeyspaceError(
                     f"the lease has more than {limits.KEYSPACE_LEASE_KEYS_LISTED_MAX} keys; ask for its TTL "
                     "without the keys",
-                    kind="too_much_work",
+                    kind=ErrorKind.TOO_MUCH_WORK,
                 )
         before = await self._attached_at(replica, keyspace, lease, first_revision, context)
         if before:
@@ -240,7 +240,7 @@ class Handlers:
         try:
             events = await self._fill(response, watcher, is_woken, asked.wait, context)
         except KeyspaceError as error:
-            if error.metadata["kind"] != "compacted":
+            if error.metadata["kind"] != ErrorKind.COMPACTED:
                 raise
             response.compact_revision = watcher.compacted
         finally:

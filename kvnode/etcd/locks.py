@@ -33,7 +33,7 @@ from kvnode.codec.messages import (
     KeyspaceChanges,
     KeyspaceRequest,
 )
-from kvnode.errors import KeyspaceError, KvnodeError, Unavailable
+from kvnode.errors import ErrorKind, KeyspaceError, KvnodeError, Unavailable
 from kvnode.etcd.session import Backend, Session, library_header
 from kvnode.shard.keyspace.commands import DELETE_EVENT
 from kvnode.shard.keyspace.evaluate import COMPARE_CREATE, COMPARE_MOD, DESCEND, SORT_CREATE
@@ -67,7 +67,9 @@ async def proclaim(session: Session, request: etcd_pb2.EtcdProclaimRequest) -> e
     put = EtcdRequestOp(request_put=EtcdPutRequest(key=proof.key, value=request.value, lease=proof.lease))
     response = await _txn(session, EtcdTxnRequest(compare=[_created_at(proof.key, proof.rev)], success=[put]))
     if not response.succeeded:
-        raise KeyspaceError(f"key {quote_key(proof.key)} has lost the election", kind="election_not_leader")
+        raise KeyspaceError(
+            f"key {quote_key(proof.key)} has lost the election", kind=ErrorKind.ELECTION_NOT_LEADER
+        )
     return etcd_pb2.EtcdHeaderResponse(header=library_header(response.header))
 
 
@@ -83,7 +85,9 @@ async def leader(session: Session, request: etcd_pb2.EtcdLeaderRequest) -> etcd_
     found = (await session.call(KeyspaceRequest(range=_candidates(request.name)))).range
     assert found is not None
     if not found.kvs:
-        raise KeyspaceError(f"election {quote_key(request.name)} has no candidate", kind="election_no_leader")
+        raise KeyspaceError(
+            f"election {quote_key(request.name)} has no candidate", kind=ErrorKind.ELECTION_NO_LEADER
+        )
     return _leader_response(found.header, found.kvs[0])
 
 
@@ -137,7 +141,7 @@ async def _acquire(
         raise
     if not own.kvs or own.kvs[0].create_revision != created:
         raise KeyspaceError(
-            f"lease {lease} ended while it waited for {quote_key(name)}", kind="session_expired"
+            f"lease {lease} ended while it waited for {quote_key(name)}", kind=ErrorKind.SESSION_EXPIRED
         )
     return own.header, own.kvs[0]
 
@@ -161,9 +165,9 @@ async def _enter(session: Session, key: bytes, lease: int, value: bytes) -> int:
     try:
         entered = (await _txn(session, txn)).responses[-1].response_range
     except KeyspaceError as error:
-        if error.metadata["kind"] != "lease_not_found":
+        if error.metadata["kind"] != ErrorKind.LEASE_NOT_FOUND:
             raise
-        raise KeyspaceError(error.message, kind="lock_lease_not_found") from None
+        raise KeyspaceError(error.message, kind=ErrorKind.LOCK_LEASE_NOT_FOUND) from None
     assert entered is not None
     return entered.kvs[0].create_revision
 
@@ -222,7 +226,7 @@ def _delete(key: bytes) -> EtcdRequestOp:
 
 def _proof(request: etcd_pb2.EtcdProclaimRequest) -> etcd_pb2.EtcdLeaderKey:
     if not request.HasField("leader"):
-        raise KeyspaceError("the request has no field leader", kind="missing_leader_key")
+        raise KeyspaceError("the request has no field leader", kind=ErrorKind.MISSING_LEADER_KEY)
     return request.leader
 
 

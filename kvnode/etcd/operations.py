@@ -17,7 +17,7 @@ from kvcommon.lease_ids import OWNER_MAX
 from kvnode import limits
 from kvnode.codec.messages import Command, EtcdResponseHeader, KeyspaceRequest, KeyspaceResponse, RequestId
 from kvnode.codec.protobuf import UNLIMITED, Reader
-from kvnode.errors import KeyspaceError, KvnodeError, OutcomeUnknown, SessionExpired
+from kvnode.errors import ErrorKind, KeyspaceError, KvnodeError, OutcomeUnknown, SessionExpired
 from kvnode.etcd import encoding
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing.operation import LAST_ATTEMPT, AtLeader, Services
@@ -203,7 +203,7 @@ class KeyspaceWrite(StrongWrite):
         if self.context.hops and len(response) > limits.forwarded_response_size_bytes_max():
             raise KeyspaceError(
                 f"its {len(response)} bytes are too many for a node without a replica of the keyspace",
-                kind="too_much_work",
+                kind=ErrorKind.TOO_MUCH_WORK,
             )
         self.finish(response)
 
@@ -336,7 +336,7 @@ class ReadKeys(KeyspaceRead):
             raise KeyspaceError(
                 f"the deadline expired after {run.evaluation.size_bytes} bytes of the range were read; "
                 "read it in pages with a limit",
-                kind="too_much_work",
+                kind=ErrorKind.TOO_MUCH_WORK,
             )
         is_replaced = replica.machine.keyspaces.by_name.get(self.request.keyspace) is not run.keyspace
         is_hosted = self.services.local.replicas.get(replica.shard) is replica and not replica.installing
@@ -367,7 +367,7 @@ class ReadKeys(KeyspaceRead):
             raise KeyspaceError(
                 f"the response would have more than {limits.KEYSPACE_RESPONSES_SIZE_BYTES_MAX >> 20} MiB; "
                 "read the range in pages with a limit",
-                kind="too_much_work",
+                kind=ErrorKind.TOO_MUCH_WORK,
             )
         if has_more:
             return True
@@ -413,7 +413,9 @@ class ReadDeletedKeys(ReadKeys):
         response = KeyspaceResponse.decode(self._response)
         cluster_id = keyspace_of(replica, self.request).cluster_id(replica.machine.generation)
         if deletion.outer_header(response).cluster_id != cluster_id:
-            raise KeyspaceError("the keyspace was dropped and created again, or recovered", kind="missing")
+            raise KeyspaceError(
+                "the keyspace was dropped and created again, or recovered", kind=ErrorKind.MISSING
+            )
         return evaluation.add_deleted_keys(response)
 
     def forward_to(self, node: NodeName) -> None:

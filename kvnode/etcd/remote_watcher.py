@@ -16,7 +16,7 @@ from dataclasses import replace
 from typing import Any
 
 from kvnode.codec.messages import EtcdResponseHeader, KeyspaceChanges, KeyspaceRequest
-from kvnode.errors import KeyspaceError, KvnodeError
+from kvnode.errors import ErrorKind, KeyspaceError, KvnodeError
 from kvnode.etcd.session import Session
 from kvnode.etcd.watcher import Changes
 from kvnode.runtime.response_memory import StreamClaim
@@ -121,10 +121,14 @@ class RemoteWatcher:
         assert response is not None
         assert response.header is not None
         if response.header.cluster_id != self._header.cluster_id:
-            raise KeyspaceError("the keyspace was dropped and created again, or restored", kind="missing")
+            raise KeyspaceError(
+                "the keyspace was dropped and created again, or restored", kind=ErrorKind.MISSING
+            )
         if response.compact_revision:
             self.compacted = response.compact_revision
-            raise KeyspaceError(f"the history is compacted up to revision {self.compacted}", kind="compacted")
+            raise KeyspaceError(
+                f"the history is compacted up to revision {self.compacted}", kind=ErrorKind.COMPACTED
+            )
         self._header.raft_term = max(self._header.raft_term, response.header.raft_term)
         batch = Changes(response.events)
         batch.revision = response.header.revision

@@ -19,7 +19,7 @@ from kvnode import limits
 from kvnode.api.methods import KEEP_ALIVE
 from kvnode.codec import protobuf
 from kvnode.codec.messages import EtcdRangeRequest, EtcdRangeResponse, KeyspaceRequest
-from kvnode.errors import InvalidRequest, KeyspaceError, KvnodeError
+from kvnode.errors import ErrorKind, InvalidRequest, KeyspaceError, KvnodeError
 from kvnode.etcd import cluster, locks
 from kvnode.etcd.calls import embed, unwrap
 from kvnode.etcd.session import Session
@@ -153,7 +153,7 @@ async def _range_stream(session: Session, message: bytes) -> AsyncGenerator[byte
 
 
 async def _unsupported(name: str, advice: str, session: Session, message: bytes) -> bytes:
-    raise KeyspaceError(f"kvnode does not support etcd's {name}; {advice}", kind="unsupported")
+    raise KeyspaceError(f"kvnode does not support etcd's {name}; {advice}", kind=ErrorKind.UNSUPPORTED)
 
 
 def _direct_method(path: str, http: str, request: Any, response: Any, field: int) -> EtcdMethod:

@@ -27,7 +27,7 @@ from kvnode.codec.messages import (
     KeyspaceResponse,
     KeyspaceStatus,
 )
-from kvnode.errors import DeadlineExpired, KeyspaceError, KvnodeError, Overloaded, Unavailable
+from kvnode.errors import DeadlineExpired, ErrorKind, KeyspaceError, KvnodeError, Overloaded, Unavailable
 from kvnode.etcd.calls import with_bearer_token
 from kvnode.etcd.errors import NO_LEADER, etcd_status
 from kvnode.routing.operation import Callback
@@ -169,7 +169,7 @@ class Session:
         concerns_shard = error.reason != Unavailable.reason or "shard" in error.metadata
         is_wanted = self.requires_leader and concerns_shard and self.backend.watches.proposer.serving
         if isinstance(error, Overloaded) or (etcd_status(error) == NO_LEADER and not is_wanted):
-            return KeyspaceError(error.message, kind="resume")
+            return KeyspaceError(error.message, kind=ErrorKind.RESUME)
         return error
 
     def caller(self) -> Principal:

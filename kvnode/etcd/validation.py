@@ -17,7 +17,7 @@ from kvnode.codec.messages import (
     KeyspaceImport,
     KeyspaceRequest,
 )
-from kvnode.errors import InvalidRequest, KeyspaceError
+from kvnode.errors import ErrorKind, InvalidRequest, KeyspaceError
 from kvnode.shard.keyspace.evaluate import DESCEND, SORT_VALUE
 from kvnode.shard.keyspace.request_limits import CEILINGS, check_operations, check_size
 from kvnode.shard.keyspace.requests import bounds_of
@@ -63,7 +63,7 @@ def _check_settings(request: KeyspaceRequest) -> None:
     if grant is not None and grant.TTL > rules.KEYSPACE_LEASE_TTL_S_MAX:
         raise KeyspaceError(
             f"the TTL is {grant.TTL} s, but the limit is {rules.KEYSPACE_LEASE_TTL_S_MAX}",
-            kind="ttl_too_large",
+            kind=ErrorKind.TTL_TOO_LARGE,
         )
     retention = request.retain if request.create is None else request.create.retention
     if retention is not None and 0 < retention.size_bytes_max < HISTORY_SIZE_BYTES_MIN:
@@ -99,25 +99,29 @@ class _Checker:
 
     def _check_key(self, key: bytes, extra_bytes: int) -> None:
         if not len(key):
-            raise KeyspaceError("the key is empty", kind="empty_key")
+            raise KeyspaceError("the key is empty", kind=ErrorKind.EMPTY_KEY)
         if len(key) > self._key_size_bytes_max + extra_bytes:
             raise KeyspaceError(
                 f"key {quote_key(key)} is too long; the limit in this keyspace is "
                 f"{self._key_size_bytes_max} bytes",
-                kind="too_large",
+                kind=ErrorKind.TOO_LARGE,
             )
 
     def check_range(self, request: EtcdRangeRequest) -> None:
         self.check_bounds(request.key, request.range_end)
         if not 0 <= request.sort_order <= DESCEND or not 0 <= request.sort_target <= SORT_VALUE:
-            raise KeyspaceError("the sort order or the sort target is unknown", kind="invalid_sort")
+            raise KeyspaceError("the sort order or the sort target is unknown", kind=ErrorKind.INVALID_SORT)
 
     def check_put(self, put: EtcdPutRequest) -> None:
         self._check_key(put.key, 0)
         if put.ignore_value and len(put.value):
-            raise KeyspaceError("a put with ignore_value must not have a value", kind="value_provided")
+            raise KeyspaceError(
+                "a put with ignore_value must not have a value", kind=ErrorKind.VALUE_PROVIDED
+            )
         if put.ignore_lease and put.lease:
-            raise KeyspaceError("a put with ignore_lease must not have a lease", kind="lease_provided")
+            raise KeyspaceError(
+                "a put with ignore_lease must not have a lease", kind=ErrorKind.LEASE_PROVIDED
+            )
 
     def check_delete(self, delete: EtcdDeleteRangeRequest) -> None:
         self.check_bounds(delete.key, delete.range_end)
@@ -135,7 +139,7 @@ class _Checker:
             elif operation.request_txn is not None:
                 self.check_txn(operation.request_txn)
             else:
-                raise KeyspaceError("an operation of the transaction is empty", kind="key_not_found")
+                raise KeyspaceError("an operation of the transaction is empty", kind=ErrorKind.KEY_NOT_FOUND)
 
     def check_copy(self, copy: KeyspaceImport) -> None:
         for kv in copy.keys + [event.kv for event in copy.events if event.kv is not None]:
@@ -144,7 +148,7 @@ class _Checker:
                 raise KeyspaceError(
                     f"key {quote_key(kv.key)} has a value of {len(kv.value)} bytes, but the limit is "
                     f"{CEILINGS.request_size_bytes_max}",
-                    kind="too_large",
+                    kind=ErrorKind.TOO_LARGE,
                 )
 
 
@@ -222,5 +226,5 @@ def _merged(first: list[bytes], second: list[bytes], may_repeat: bool) -> list[b
 
 def _written_twice(key: bytes) -> KeyspaceError:
     return KeyspaceError(
-        f"one branch of the transaction writes key {quote_key(key[1:])} twice", kind="duplicate_key"
+        f"one branch of the transaction writes key {quote_key(key[1:])} twice", kind=ErrorKind.DUPLICATE_KEY
     )

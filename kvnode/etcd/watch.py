@@ -33,6 +33,7 @@ from kvnode.codec.messages import (
 from kvnode.errors import (
     CorruptRow,
     DeadlineExpired,
+    ErrorKind,
     InvalidRequest,
     KeyspaceError,
     KvnodeError,
@@ -207,7 +208,9 @@ class WatchStream:
         if status.info.state != ACTIVE:
             raise state_error(status.info)
         if self._watches and status.header.cluster_id != self._header.cluster_id:
-            raise KeyspaceError("the keyspace was dropped and created again, or restored", kind="missing")
+            raise KeyspaceError(
+                "the keyspace was dropped and created again, or restored", kind=ErrorKind.MISSING
+            )
         if status.header.cluster_id != self._header.cluster_id:
             self._header.cluster_id = status.header.cluster_id
             self._header.raft_term = self._reached = 0
@@ -414,7 +417,9 @@ class WatchStream:
         if size_max and not watch.may_fragment and len(batch.data()) + HEADER_SIZE_BYTES_MAX > size_max:
             # After any other error, the client would resume at the same revision, and fail again.
             watch.reader.compacted = last + 1
-            self._on_failed(watch, KeyspaceError(f"revision {last} is too large to send", kind="compacted"))
+            self._on_failed(
+                watch, KeyspaceError(f"revision {last} is too large to send", kind=ErrorKind.COMPACTED)
+            )
             return 0
         watch.is_quiet = False
         revision = self._complete(watch)
@@ -444,7 +449,7 @@ class WatchStream:
             self.close(error)
             return
         response = EtcdWatchResponse(watch_id=watch.id, canceled=True)
-        if error.metadata.get("kind") == "compacted":
+        if error.metadata.get("kind") == ErrorKind.COMPACTED:
             response.compact_revision = max(1, reader.compacted)
         else:
             response.cancel_reason = error.message

@@ -19,7 +19,7 @@ from typing import Any, Final
 from kvcommon.keyspaces import prefix_of
 from kvnode import limits
 from kvnode.codec.messages import EtcdEvent, EtcdWatchResponse, KeyspaceChanges
-from kvnode.errors import KeyspaceError, KvnodeError
+from kvnode.errors import ErrorKind, KeyspaceError, KvnodeError
 from kvnode.shard.event_buffer import ORDINAL_MAX, Position, position_after
 from kvnode.shard.keyspace.commands import DELETE_EVENT
 from kvnode.shard.keyspace.history import Keyspace
@@ -193,7 +193,7 @@ class KeyspaceWatcher:
         self.compacted = revision + 1
         return KeyspaceError(
             f"revision {revision} of keyspace {self._name} is too large for this watch; list the keys again",
-            kind="compacted",
+            kind=ErrorKind.COMPACTED,
         )
 
     def read(self, budget: Budget) -> Changes | None:
@@ -282,7 +282,9 @@ class KeyspaceWatcher:
             self._watchers.advance()
         keyspace = replica.machine.keyspaces.get(self._name, self._state)
         if keyspace.info.created != self._created:
-            raise KeyspaceError(f"keyspace {self._name} was dropped and created again", kind="missing")
+            raise KeyspaceError(
+                f"keyspace {self._name} was dropped and created again", kind=ErrorKind.MISSING
+            )
         self.compacted = keyspace.info.compacted
         return keyspace
 

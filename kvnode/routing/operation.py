@@ -32,6 +32,7 @@ from kvnode.errors import (
     CompareFailed,
     CorruptRow,
     DeadlineExpired,
+    ErrorKind,
     KeyspaceError,
     KvnodeError,
     NotLeader,
@@ -480,7 +481,7 @@ class Operation(Expiring, Generic[R]):
             self.retries.until = until  # The request had found a leader, so this is a new outage.
         # A repair or a flush also ends by itself.
         ends_soon = self.is_patient and (
-            isinstance(error, CorruptRow) or error.metadata.get("kind") == "flush"
+            isinstance(error, CorruptRow) or error.metadata.get("kind") == ErrorKind.FLUSH
         )
         delay = self.retries.on_failure(error, error.transient or ends_soon, now)
         if delay is not None:

@@ -15,7 +15,7 @@ import structlog
 
 from kvapi.v1.failure_detection_pb2 import SpaceReport
 from kvnode.codec.messages import LogEntry
-from kvnode.errors import CorruptRow, NoSpace, Overloaded, Unavailable
+from kvnode.errors import CorruptRow, ErrorKind, NoSpace, Overloaded, Unavailable
 from kvnode.protocol.eventual.pending import UNLIMITED
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.raft.progress import Mode
@@ -643,7 +643,7 @@ class Space:
                 "so it accepts more writes only when its followers have caught up and reported their space; "
                 "try again",
                 shard=shard,
-                kind="flush",
+                kind=ErrorKind.FLUSH,
             )
         for peer in peers.values():
             peer.admitted_bytes += size_bytes
@@ -680,7 +680,7 @@ class Space:
     def _flush_error(self) -> Overloaded:
         return Overloaded(
             f"{self._me} is short of space, and must flush before it accepts more writes; try again",
-            kind="flush",
+            kind=ErrorKind.FLUSH,
         )
 
     def on_admitted(self, size_bytes: int) -> None:

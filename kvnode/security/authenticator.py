@@ -25,7 +25,7 @@ from kvcommon.credentials import TOKEN_FORM
 from kvcommon.keyspaces import prefix_of
 from kvcommon.member_names import node_of
 from kvnode.config.settings import Security
-from kvnode.errors import Unauthenticated, Unavailable
+from kvnode.errors import ErrorKind, Unauthenticated, Unavailable
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_of
 from kvnode.security.active_calls import ActiveCalls
 from kvnode.security.audit import FIRST_USE, Audit
@@ -181,7 +181,7 @@ class Authenticator:
             return self._check_expiry(caller, peer)
         except Unauthenticated as error:
             if not authorization:  # etcd's clients would try to replace a token that they do not have.
-                error.metadata.setdefault("kind", "no_token")
+                error.metadata.setdefault("kind", ErrorKind.NO_TOKEN.value)
             raise
 
     def _requires_tls(self, keyspace: str) -> bool:
@@ -198,7 +198,7 @@ class Authenticator:
         if not pem:
             raise Unauthenticated(
                 f"this port requires a certificate from the CA in etcd.client_ca_file.{keyspace}",
-                kind="no_token",
+                kind=ErrorKind.NO_TOKEN,
             )
         holder = self._holders.get((keyspace, _cache_key(pem)))
         if holder is None:
@@ -238,7 +238,7 @@ class Authenticator:
 
     def _look_up(self, keyspace: str, authorization: str, pem: bytes) -> Principal:
         if not authorization and not pem:
-            raise Unauthenticated("the call has neither a certificate nor a token", kind="no_user")
+            raise Unauthenticated("the call has neither a certificate nor a token", kind=ErrorKind.NO_USER)
         if len(self._principals) >= CACHE_SIZE_MAX:
             self._principals.clear()
         caller = self._by_token(authorization) if authorization else self._by_certificate(pem, keyspace)

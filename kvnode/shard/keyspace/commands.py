@@ -26,7 +26,7 @@ from kvnode.codec.messages import (
     KeyspaceResponse,
     KeyspaceRetention,
 )
-from kvnode.errors import KeyspaceError, Overloaded, PermissionDenied
+from kvnode.errors import ErrorKind, KeyspaceError, Overloaded, PermissionDenied
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.shard.budget import Budget, SpaceAllowance, WorkMeter, write_cost
 from kvnode.shard.evaluate import Write, check_lease_keys, written_keys
@@ -168,7 +168,7 @@ class KeyspaceEntry:
                 f"the response would have {evaluation.size_bytes} bytes, but a request that writes may "
                 f"return only {keyspace.write_response_size_bytes_max}; nothing was written. Read the "
                 "keys in a separate request, or leave out prev_kv",
-                kind="too_much_work",
+                kind=ErrorKind.TOO_MUCH_WORK,
             )
         if evaluation.deferred:
             self._defer(keyspace, evaluation)
@@ -201,7 +201,7 @@ class KeyspaceEntry:
             raise KeyspaceError(
                 f"the ranges and results of the transaction have {row_bytes} bytes, which is too large to "
                 "keep during a large delete; nothing was written. Split the transaction",
-                kind="too_much_work",
+                kind=ErrorKind.TOO_MUCH_WORK,
             )
         space_bytes = response_bytes if response_bytes > rules.SMALL_RESPONSE_SIZE_BYTES else 0
         if row_bytes > rules.KEYSPACE_DELETION_WITHOUT_SPACE_BYTES:
@@ -212,7 +212,7 @@ class KeyspaceEntry:
             raise KeyspaceError(
                 f"the store is too full to keep {row_bytes} bytes of ranges and results during a large "
                 "delete; nothing was written. Split the transaction",
-                kind="too_much_work",
+                kind=ErrorKind.TOO_MUCH_WORK,
             )
         self._machine.begin_deletion(keyspace, deletion)
 
@@ -226,7 +226,7 @@ class KeyspaceEntry:
         if not lease and name in expiry.names.by_name:
             raise KeyspaceError(
                 f"lease {grant.ID} of keyspace {request.keyspace} already exists; use another id, or 0",
-                kind="lease_exists",
+                kind=ErrorKind.LEASE_EXISTS,
             )
         if len(expiry.leases.active) >= rules.LEASES_PER_SHARD_MAX:
             raise Overloaded(
@@ -245,7 +245,8 @@ class KeyspaceEntry:
         lease = usable_lease(expiry, keyspace, etcd_id, request)
         if request.importing and next(expiry.keys_of(lease), None) is not None:
             raise KeyspaceError(
-                f"lease {etcd_id} still has keys, so the copy lags behind etcd; try again", kind="diverged"
+                f"lease {etcd_id} still has keys, so the copy lags behind etcd; try again",
+                kind=ErrorKind.DIVERGED,
             )
         check_lease_keys(expiry, lease, request.allowed_prefixes)
         self._machine.revoke(self._index, lease)
@@ -259,7 +260,7 @@ class KeyspaceEntry:
             what = (
                 "is still being dropped; try again" if existing.info.state == DROPPING else "already exists"
             )
-            raise KeyspaceError(f"keyspace {name} {what}", kind="exists")
+            raise KeyspaceError(f"keyspace {name} {what}", kind=ErrorKind.EXISTS)
         start, end = bounds_of(prefix_of(name), b"", b"\0")
         budget = Budget(machine.meter, rules.STEP_WORK_MAX)
         for key, version in machine.scan(start, end):
@@ -267,7 +268,7 @@ class KeyspaceEntry:
                 raise KeyspaceError(
                     f"keyspace {name} cannot be created, because the native key {quote_key(key)} has its "
                     "prefix; delete the keys with that prefix, or choose another name",
-                    kind="not_empty",
+                    kind=ErrorKind.NOT_EMPTY,
                 )
             if budget.left < 0:
                 raise Overloaded(f"the deleted keys of an earlier keyspace {name} still exist; try again")
@@ -384,7 +385,7 @@ class KeyspaceEntry:
                 raise KeyspaceError(
                     f"the {len(changed)} events are too much work for one step, with the values that they "
                     "replace; nothing was written. Send them one by one",
-                    kind="too_much_work",
+                    kind=ErrorKind.TOO_MUCH_WORK,
                 )
 
     def _new_changes(self, keyspace: Keyspace, copy: KeyspaceImport) -> list[tuple[EtcdKeyValue, int, bool]]:
@@ -448,7 +449,7 @@ def _diverged(keyspace: Keyspace, problem: str) -> KeyspaceError:
     return KeyspaceError(
         f"keyspace {name} at revision {keyspace.info.revision} cannot take this copy: {problem}. Run "
         f"kvctl etcd follow again, or start over after: kvctl etcd drop {name}",
-        kind="diverged",
+        kind=ErrorKind.DIVERGED,
     )
 
 

@@ -43,7 +43,7 @@ from kvnode.codec.messages import (
     KeyspaceResponse,
 )
 from kvnode.codec.protobuf import UNLIMITED
-from kvnode.errors import KeyspaceError
+from kvnode.errors import ErrorKind, KeyspaceError
 from kvnode.shard.budget import Budget, copy_cost, delete_space, too_much_work, write_cost
 from kvnode.shard.evaluate import Write
 from kvnode.shard.expiry import Expiry
@@ -220,7 +220,7 @@ class Evaluation:
                     "the results of the transaction, apart from the largest, exceed "
                     f"{rules.KEYSPACE_FURTHER_RANGES_SIZE_BYTES_MAX} bytes; nothing was written. Read the "
                     "ranges in separate requests at one revision",
-                    kind="too_much_work",
+                    kind=ErrorKind.TOO_MUCH_WORK,
                 )
             self._rows.meter.total += rules.KEYSPACE_OPERATION_COST
             if self._budget.left < 0:
@@ -257,7 +257,7 @@ class Evaluation:
         if (put.ignore_value or put.ignore_lease) and not live(self._rows.version(keyspace.prefix + put.key)):
             raise KeyspaceError(
                 f"key {quote_key(put.key)} does not exist, so it has no value or lease to keep",
-                kind="key_not_found",
+                kind=ErrorKind.KEY_NOT_FOUND,
             )
         if put.lease:
             lease = usable_lease(self._expiry, keyspace, put.lease, self._request)
@@ -299,7 +299,7 @@ class Evaluation:
                 raise KeyspaceError(
                     "the store is too full to keep the deleted keys of a large range; nothing was written. "
                     "Leave out prev_kv, or split the range",
-                    kind="too_much_work",
+                    kind=ErrorKind.TOO_MUCH_WORK,
                 )
             start, end = bounds_of(self._keyspace.prefix, delete.key, delete.range_end)
             self.deferred.append(KeyspaceDeletedRange(start=start, end=end))
@@ -340,7 +340,7 @@ class Evaluation:
                         raise KeyspaceError(
                             f"the store is too full to return more than {count - 1} deleted keys; nothing "
                             "was written. Leave out prev_kv, or split the range",
-                            kind="too_much_work",
+                            kind=ErrorKind.TOO_MUCH_WORK,
                         )
                     return None
             if budget.left < 0 or size_bytes > self._keyspace.write_response_size_bytes_max:
@@ -460,7 +460,7 @@ class Evaluation:
     def _on_budget_spent(self) -> Slices:
         """Refuse an entry, or let other work run before the next slice of a read."""
         if self._is_applying:
-            raise KeyspaceError(too_much_work(), kind="too_much_work")
+            raise KeyspaceError(too_much_work(), kind=ErrorKind.TOO_MUCH_WORK)
         yield None
         self._budget = Budget(self._rows.meter, rules.KEYSPACE_SLICE_COST)
 

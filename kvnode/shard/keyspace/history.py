@@ -27,7 +27,7 @@ from kvnode.codec.messages import (
     KeyspaceRetention,
 )
 from kvnode.codec.protobuf import signed, unsigned
-from kvnode.errors import Corrupt, KeyspaceError
+from kvnode.errors import Corrupt, ErrorKind, KeyspaceError
 from kvnode.shard.budget import Budget, SpaceAllowance, WorkMeter, read_cost
 from kvnode.shard.keyspace.change_index import ChangeIndex
 from kvnode.shard.keyspace.request_limits import CEILINGS, DEFAULTS
@@ -252,7 +252,7 @@ class Keyspace:
         if revision > current:
             raise KeyspaceError(
                 f"keyspace {self.info.name} is at revision {current}, so {revision} does not exist yet",
-                kind="future_revision",
+                kind=ErrorKind.FUTURE_REVISION,
             )
         if 0 < revision < self.info.compacted and revision != current:
             raise self.compacted_error(revision)
@@ -263,7 +263,7 @@ class Keyspace:
         return KeyspaceError(
             f"revision {revision} of keyspace {name} is too old, because the history is compacted up to "
             f"{self.info.compacted}; use a newer revision, or keep more history with kvctl etcd set {name}",
-            kind="compacted",
+            kind=ErrorKind.COMPACTED,
         )
 
     # ---- writing -------------------------------------------------------------------------------------------
@@ -501,7 +501,8 @@ class Keyspaces:
         keyspace = self.by_name.get(name)
         if keyspace is None:
             raise KeyspaceError(
-                f"keyspace {name} does not exist; create it with: kvctl etcd create {name}", kind="missing"
+                f"keyspace {name} does not exist; create it with: kvctl etcd create {name}",
+                kind=ErrorKind.MISSING,
             )
         if state and keyspace.info.state != state:
             raise state_error(keyspace.info)
@@ -514,8 +515,10 @@ def state_error(info: KeyspaceInfo) -> KeyspaceError:
     if info.state == FOLLOWING:
         return KeyspaceError(
             f"keyspace {name} is still copying from etcd; open it with: kvctl etcd promote {name}",
-            kind="following",
+            kind=ErrorKind.FOLLOWING,
         )
     if info.state == DROPPING:
-        return KeyspaceError(f"keyspace {name} is being dropped", kind="missing")
-    return KeyspaceError(f"keyspace {name} is active, so nothing can be copied into it", kind="active")
+        return KeyspaceError(f"keyspace {name} is being dropped", kind=ErrorKind.MISSING)
+    return KeyspaceError(
+        f"keyspace {name} is active, so nothing can be copied into it", kind=ErrorKind.ACTIVE
+    )

@@ -9,7 +9,7 @@ from __future__ import annotations
 from kvcommon.lease_ids import MIGRATED_OWNER, OWNER_SHIFT
 from kvnode import rules
 from kvnode.codec.messages import KeyspaceRequest
-from kvnode.errors import KeyspaceError, PermissionDenied
+from kvnode.errors import ErrorKind, KeyspaceError, PermissionDenied
 from kvnode.shard.evaluate import check_lease_keys
 from kvnode.shard.expiry import Expiry
 from kvnode.shard.keyspace.history import Keyspace
@@ -85,6 +85,6 @@ def usable_lease(expiry: Expiry, keyspace: Keyspace, etcd_id: int, request: Keys
     if not lease:
         raise KeyspaceError(
             f"lease {etcd_id} of keyspace {request.keyspace} does not exist; nothing was written",
-            kind="lease_not_found",
+            kind=ErrorKind.LEASE_NOT_FOUND,
         )
     return lease

@@ -11,7 +11,7 @@ from typing import Final
 from kvcommon import keyspaces
 from kvnode import rules
 from kvnode.codec.messages import EtcdTxnRequest, KeyspaceLimits, KeyspaceRequest
-from kvnode.errors import KeyspaceError
+from kvnode.errors import ErrorKind, KeyspaceError
 from kvnode.shard.keyspace.kinds import is_logged
 from kvnode.shard.keyspace.requests import operations_of
 
@@ -44,7 +44,7 @@ def check_operations(request: KeyspaceRequest, allowed: KeyspaceLimits) -> None:
         problem = f"more than {all_max} operations in all its branches"
     if problem:
         advice = _advice(request, "--max-txn-ops", allowed.txn_operations_max, CEILINGS.txn_operations_max)
-        raise KeyspaceError(f"the transaction has {problem}; {advice}", kind="too_many_operations")
+        raise KeyspaceError(f"the transaction has {problem}; {advice}", kind=ErrorKind.TOO_MANY_OPERATIONS)
 
 
 def check_size(request: KeyspaceRequest, allowed: KeyspaceLimits) -> None:
@@ -57,13 +57,13 @@ def check_size(request: KeyspaceRequest, allowed: KeyspaceLimits) -> None:
     if size_bytes > message_max and (message_bytes := len(_message_of(request))) > message_max:
         raise KeyspaceError(
             f"grpc: received message larger than max ({message_bytes} vs. {message_max})",
-            kind="too_much_work",
+            kind=ErrorKind.TOO_MUCH_WORK,
         )
     if is_logged(request):
         advice = _advice(request, "--max-request-bytes", size_max, CEILINGS.request_size_bytes_max)
         raise KeyspaceError(
             f"the request has about {size_bytes} bytes, but the limit is {size_max}; {advice}",
-            kind="too_large",
+            kind=ErrorKind.TOO_LARGE,
         )
 
 
