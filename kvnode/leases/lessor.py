@@ -43,7 +43,7 @@ class RenewalBatch:
 
     def set_result(self, outcome: ApplyResult, /) -> None:
         """Pass the entry's result or error to all waiting renewals."""
-        assert isinstance(outcome, Expired | KvnodeError)
+        assert isinstance(outcome, (Expired, KvnodeError))
         self.is_done = True
         self.resume_at = outcome.resume_at if isinstance(outcome, Expired) else b""
         for future in self.waiting:
