@@ -9,6 +9,9 @@ from typing import Final
 
 from kvcommon import keyspaces
 
+FROZEN_LOGS_CHECKSUM: Final = 0x2AED573F
+"""The CRC-32 of the newest `effects.txt` in tests/frozen/. It stands for the rules that are not constants."""
+
 # ---- keys and time -----------------------------------------------------------------------------------------
 
 KEY_SIZE_BYTES_MAX: Final = 4 * 1024

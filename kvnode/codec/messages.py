@@ -82,6 +82,7 @@ class Message(protobuf.Message):
         "id",
         "map_epoch",
         "protocol_version",
+        "rules_digest",
         "sent_at",
         "to_node",
         "trace",
@@ -103,6 +104,7 @@ class Message(protobuf.Message):
         from_incarnation: int = 0,
         from_uid: str = "",
         history: int = 0,
+        rules_digest: int = 0,
         map_epoch: int = 0,
     ) -> None:
         self.id = id
@@ -116,6 +118,7 @@ class Message(protobuf.Message):
         self.from_incarnation = from_incarnation
         self.from_uid = from_uid
         self.history = history
+        self.rules_digest = rules_digest
         self.map_epoch = map_epoch
 
     def encode(self) -> bytes:
@@ -142,6 +145,8 @@ class Message(protobuf.Message):
             protobuf.write_text(out, 10, self.from_uid)
         if self.history:
             protobuf.write_fixed64(out, 11, self.history)
+        if self.rules_digest:
+            protobuf.write_uint32(out, 12, self.rules_digest)
         if self.map_epoch:
             protobuf.write_uint64(out, 30, self.map_epoch)
         return out.getvalue()
@@ -183,6 +188,8 @@ class Message(protobuf.Message):
                 decoded.from_uid = reader.text()
             elif tag == 89:
                 decoded.history = reader.fixed64()
+            elif tag == 96:
+                decoded.rules_digest = reader.uint32()
             elif tag == 240:
                 decoded.map_epoch = reader.uint64()
             else:

@@ -22,6 +22,7 @@ from kvcommon.member_names import node_of
 from kvnode import cluster_version
 from kvnode.config.settings import Config
 from kvnode.errors import KvnodeError, WrongCluster
+from kvnode.peer.header import header_of, incompatibility
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.placement.cluster_map import (
     ClusterMap,
@@ -133,6 +134,8 @@ class Bootstrapper:
         header.type = message_pb2.MESSAGE_TYPE_CONTROL
         header.cluster_id = config.cluster.id
         header.from_uid = self.uid
+        header.protocol_version = cluster_version.MAX_SUPPORTED
+        header.rules_digest = cluster_version.digest_of(cluster_version.MAX_SUPPORTED)
         return message
 
     async def _introduce(self, name: NodeName) -> members_pb2.JoinResponse | str:
@@ -150,10 +153,12 @@ class Bootstrapper:
             return error.message
         if response.message.cluster_id != self.config.cluster.id:
             return f"it belongs to cluster {response.message.cluster_id[:64]}"
+        if response.HasField("map"):
+            return response
         # An empty node must not pass for the node that has the data, as it could with a stale DNS record.
-        if not response.HasField("map") and node_of(response.message.from_node) != name:
+        if node_of(response.message.from_node) != name:
             return f"{response.message.from_node[:64]} responds at its address"
-        return response
+        return incompatibility(self._name, header_of(response)) or response
 
     def _evaluate(self, responses: dict[NodeName, members_pb2.JoinResponse | str]) -> ClusterMap | None:
         """Return this node's cluster map. If it must keep waiting, record the reason and return None."""
@@ -184,6 +189,11 @@ class Bootstrapper:
 
     def _check_existing(self, latest: ClusterMap) -> ClusterMap | None:
         """Return the map of an existing cluster if it lists this data directory, or else None."""
+        if not cluster_version.is_supported(latest.level):
+            raise WrongCluster(
+                f"the cluster version is {latest.level}, but this release supports "
+                f"{cluster_version.supported_text()}: install the release that the other nodes run"
+            )
         if member_with(latest, self.uid) is None:
             member = member_of(latest, self._name)
             if member is not None and member.uid:
@@ -201,12 +211,6 @@ class Bootstrapper:
                     f"To add it, run: kvctl node add {self._name}={self.config.node.advertise}"
                 )
             return None
-        if not cluster_version.is_supported(latest.level):
-            raise WrongCluster(
-                f"the cluster version is {latest.level}, but this release supports versions "
-                f"{cluster_version.MIN_SUPPORTED} to {cluster_version.newest()}: "
-                "install the release that the other nodes run"
-            )
         if len(latest.shards) != self.config.cluster.shards:
             raise WrongCluster(
                 f"the cluster has {len(latest.shards)} shards, but {self._name} is configured for "
@@ -225,13 +229,19 @@ class Bootstrapper:
         return _initial_map(self.config, self.uid, self.new_generation(), others)
 
     async def handle(self, request: members_pb2.JoinRequest) -> members_pb2.JoinResponse:
-        """Respond to a peer's introduction without a map. Raises `WrongCluster` if the cluster ids differ."""
+        """Respond to a peer's introduction without a map.
+
+        Raises:
+            WrongCluster: The cluster ids differ, or the peer's build is incompatible.
+        """
         header = request.message
         if header.cluster_id != self.config.cluster.id:
             raise WrongCluster(
                 f"{self._name} is configured for cluster {self.config.cluster.id}, "
                 f"but the request is for cluster {header.cluster_id[:64] or '(none)'}"
             )
+        if problem := incompatibility(self._name, header_of(request)):
+            raise WrongCluster(problem)
         response = members_pb2.JoinResponse(founding=self._settings, zone=self.config.node.zone)
         self._add_header(response, header.from_node)
         return response

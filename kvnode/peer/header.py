@@ -35,6 +35,31 @@ def header_of(message: Any) -> Message:
     return Message() if header is None else Message.decode(header.SerializeToString())
 
 
+def incompatibility(me: NodeName, header: Message) -> str:
+    """Explain why the sender's build cannot share a cluster with this one, or return "" (invariant 37)."""
+    sender = header.from_node[:64]
+    version = header.protocol_version
+    if version > cluster_version.newest() and not header.history:
+        return ""  # The sender has not joined. Its release may also support this cluster's version.
+    if not cluster_version.is_supported(version):
+        uses = f"uses cluster version {version}" if version else "states no cluster version"
+        advice = "install releases that support a common version"
+        if version < cluster_version.MIN_SUPPORTED:
+            advice = f"there is no rolling upgrade from the release that {sender} runs"
+        return (
+            f"{sender} {uses}, but {me} supports {cluster_version.supported_text()}: {advice}. "
+            f"See {cluster_version.UPGRADE_GUIDE}"
+        )
+    own_digest = cluster_version.digest_of(version)
+    if header.rules_digest != own_digest:
+        return (
+            f"{sender} and {me} run different builds that both claim cluster version {version}, but would "
+            f"apply entries by different rules ({header.rules_digest:08x} and {own_digest:08x}): install the "
+            "same build on both"
+        )
+    return ""
+
+
 class PeerHeaders:
     """Adds the header to outgoing peer messages, and checks the header of incoming ones."""
 
@@ -66,6 +91,7 @@ class PeerHeaders:
         """Use the members, cluster version and generation of `cluster_map` from now on."""
         self.map = cluster_map
         self.cluster_version: int = cluster_map.level
+        self.rules_digest: int = cluster_version.digest_of(cluster_map.level)
         self.generation: int = cluster_map.history
         self.map_epoch: int = cluster_map.epoch
         self.access_epoch: int = cluster_map.access.epoch
@@ -83,6 +109,7 @@ class PeerHeaders:
             sent_at=self.clock(),
             cluster_id=self.cluster_id,
             protocol_version=self.cluster_version,
+            rules_digest=self.rules_digest,
             from_incarnation=self.incarnation,
             from_uid=self.uid,
             history=self.generation,
@@ -99,7 +126,7 @@ class PeerHeaders:
         """Check that a message belongs to this cluster. The sender does not have to be a member.
 
         Raises:
-            WrongCluster: The cluster id or generation differs, or the cluster version is unsupported.
+            WrongCluster: The cluster id or generation differs, or the sender's build is incompatible.
             InvalidRequest: The id of the sender's data directory is missing or too long.
         """
         header = header_of(message)
@@ -110,13 +137,8 @@ class PeerHeaders:
                 f"sent a message for cluster {header.cluster_id[:64] or '(unset)'}: "
                 "check cluster.id and cluster.members in both configurations"
             )
-        # A node that has not joined yet has no cluster version. The map tells it whether it can join.
-        if header.history and not cluster_version.is_supported(header.protocol_version):
-            raise WrongCluster(
-                f"{sender[:64]} uses cluster version {header.protocol_version}, but {self.me} supports "
-                f"{cluster_version.MIN_SUPPORTED} to {cluster_version.newest()}: "
-                "install releases that support a common version"
-            )
+        if problem := incompatibility(self.me, header):
+            raise WrongCluster(problem)
         if not 0 < len(header.from_uid) <= UID_SIZE_MAX:
             raise InvalidRequest("message.from_uid", f"{sender} sent no valid data directory id")
         if header.history not in (0, self.generation):
@@ -148,6 +170,7 @@ class PeerHeaders:
             or header.to_node != self.me
             or header.history != self.generation
             or header.protocol_version != self.cluster_version
+            or header.rules_digest != self.rules_digest
             or header.cluster_id != self.cluster_id
         ):
             self._diagnose_mismatch(message, self.uids.get(sender))

@@ -6,12 +6,12 @@ The version is stored in the file `FORMAT` and in the header of every WAL segmen
 unsupported version is never modified.
 
 In every release, `FORMAT` starts with the line `kvnode data format N`. The rest depends on the version. In
-version 1 it names the release that wrote the file, for operators.
+version 3 it names the release that wrote the file, for operators, and the digest of that build's rules.
 
 Invariants:
 - `ensure_format` runs before anything else reads or writes the directory.
 - `FORMAT` is written atomically: it is synced under a temporary name and then renamed. A directory without
-  the file has the version `UNMARKED`, so a crash before the rename is harmless.
+  the file has the version of its segments, so a crash before the rename is harmless.
 """
 
 from __future__ import annotations
@@ -27,23 +27,23 @@ from kvnode.storage.disk import Disk, OutOfSpace
 
 VERSION: Final = cluster_version.MIN_SUPPORTED
 """The format version of a new data directory."""
-UNMARKED: Final = 1
-"""The format version of a directory without `FORMAT`."""
 FORMAT_NAME: Final = "FORMAT"
 _NEW_NAME = "FORMAT.new"
 _SIZE_BYTES_MAX = 4096
 _FIRST_LINE = re.compile(rb"kvnode data format ([1-9][0-9]{0,8})\n")
 _RELEASE = re.compile(rb"^written by kvnode ([0-9A-Za-z.+-]{1,40})$", re.MULTILINE)
+_RULES = re.compile(rb"^rules ([0-9a-f]{8})$", re.MULTILINE)
 _SEGMENT_NAME = re.compile(r"log-\d{16}")
 _SEGMENT_VERSION = struct.Struct("<H")
 """The version field, which follows the header of a segment's first frame in every format."""
 
 
 class FormatVersion(NamedTuple):
-    """A format version and the release that wrote it. `release` is empty if unknown."""
+    """A format version, with the release that wrote it and the digest of its rules if they are known."""
 
     version: int
     release: str = ""
+    digest: int | None = None
 
 
 def read_format_file(disk: Disk, where: str) -> FormatVersion | None:
@@ -62,7 +62,10 @@ def read_format_file(disk: Disk, where: str) -> FormatVersion | None:
             + RESTORE_ADVICE
         )
     release = _RELEASE.search(data)
-    return FormatVersion(int(line[1]), release[1].decode() if release else "")
+    digest = _RULES.search(data)
+    return FormatVersion(
+        int(line[1]), release[1].decode() if release else "", int(digest[1], 16) if digest else None
+    )
 
 
 def version_of(disk: Disk, where: str) -> FormatVersion:
@@ -74,24 +77,43 @@ def version_of(disk: Disk, where: str) -> FormatVersion:
     if (stored := read_format_file(disk, where)) is not None:
         return stored
     versions = [_segment_version(disk, name) for name in disk.names() if _SEGMENT_NAME.fullmatch(name)]
-    return FormatVersion(max(versions, default=UNMARKED))
+    return FormatVersion(max(versions, default=0) or VERSION)
 
 
 def check(stored: FormatVersion, where: str) -> None:
     """Raise `UnknownFormat` unless this release can read the format of the directory or file `where`."""
-    if cluster_version.is_supported(stored.version):
-        return
-    oldest = cluster_version.MIN_SUPPORTED
-    newest = cluster_version.newest()
-    age = "a newer" if stored.version > newest else "another"
-    reads = f"{oldest}" if oldest == newest else f"{oldest} to {newest}"
-    release = f"a release of kvnode that reads format {stored.version}"
-    if stored.release:
-        release = f"kvnode {stored.release}"
+    version = stored.version
+    if cluster_version.is_supported(version):
+        own_digest = cluster_version.digest_of(version)
+        if stored.digest in (None, own_digest):
+            return
+        problem = f"applies its entries by other rules ({own_digest:08x} instead of {stored.digest:08x})"
+        raise UnknownFormat(
+            f"{where} has data format {version}, but this build {problem}. Nothing was changed. "
+            + _restore_advice("the build that wrote it")
+        )
+    release = (
+        f"kvnode {stored.release}" if stored.release else f"a release of kvnode that reads format {version}"
+    )
+    if version < cluster_version.MIN_SUPPORTED:
+        age = "an earlier"
+        advice = _restore_advice(release)
+    else:
+        age = "a newer"
+        advice = (
+            f"Install {release}. Do not start from an older copy of the data directory: it lacks votes and "
+            "writes that this node has acknowledged since"
+        )
     raise UnknownFormat(
-        f"{where} has data format {stored.version}, from {age} release, but kvnode {__version__} "
-        f"reads format {reads}. Nothing was changed. Install {release}. Do not start from an older copy "
-        "of the data directory: it lacks votes and writes that this node has acknowledged since"
+        f"{where} has data format {version}, from {age} release, but kvnode {__version__} "
+        f"reads format {cluster_version.supported_text()}. Nothing was changed. {advice}"
+    )
+
+
+def _restore_advice(writer: str) -> str:
+    return (
+        f"Install {writer} again and start the cluster. To move its data to this build, run kvctl backup "
+        f"there, and kvnode restore here with an empty data directory. See {cluster_version.UPGRADE_GUIDE}"
     )
 
 
@@ -119,7 +141,8 @@ def upgrade_to(disk: Disk, version: int) -> bool:
 
 def _write(disk: Disk, version: int) -> bool:
     """Write `FORMAT` atomically. Return False if the disk is full."""
-    data = f"kvnode data format {version}\nwritten by kvnode {__version__}\n".encode()
+    digest = cluster_version.digest_of(version)
+    data = f"kvnode data format {version}\nwritten by kvnode {__version__}\nrules {digest:08x}\n".encode()
     disk.remove(_NEW_NAME)
     try:
         disk.preallocate(_NEW_NAME, len(data))
@@ -133,9 +156,10 @@ def _write(disk: Disk, version: int) -> bool:
 
 
 def _segment_version(disk: Disk, name: str) -> int:
+    """Return the version in a segment's header, or 0 if the header is unreadable."""
     size_bytes = frame.HEADER_SIZE_BYTES + _SEGMENT_VERSION.size
     head = disk.read(name, 0, size_bytes)
     header = frame.read_header(head, 0)
     if header is None or header.kind != frame.SEGMENT or len(head) < size_bytes:
-        return UNMARKED
+        return 0
     return int(_SEGMENT_VERSION.unpack_from(head, frame.HEADER_SIZE_BYTES)[0])

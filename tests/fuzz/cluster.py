@@ -74,6 +74,7 @@ class Cluster:
             sent_at=peer.core.clock.hlc.last,
             cluster_id=peer.config.cluster.id,
             protocol_version=peer.peers.headers.cluster_version,
+            rules_digest=peer.peers.headers.rules_digest,
             history=peer.peers.headers.generation,
             from_incarnation=peer.me.incarnation,
             from_uid=peer.core.identity.uid,

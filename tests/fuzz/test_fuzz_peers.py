@@ -177,6 +177,7 @@ headers = messages(
         "cluster_id": st.just("sim") | names,
         "from_uid": st.sampled_from(("", "n1-disk1", "n2-disk1", "n3-disk1")) | names,
         "protocol_version": st.just(cluster_version.MAX_SUPPORTED) | st.integers(0, 2**32 - 1),
+        "rules_digest": st.just(cluster_version.digest_of(cluster_version.MAX_SUPPORTED)) | st.just(0),
         "history": st.just(GENERATION) | st.integers(0, 2**64 - 1),
     },
 )

@@ -40,7 +40,7 @@ async def peer_header(node: harness.NodeStubs, sender: str, to: str, **changes: 
         "type": message_pb2.MESSAGE_TYPE_DATA,
         "sent_at": (time.time_ns() // 1_000_000) << 16,
         "cluster_id": cluster_id,
-        "protocol_version": known.level,
+        **harness.THIS_BUILD,
         "history": known.history,
         "from_incarnation": peer.incarnation,
         "from_uid": peer.uid,

@@ -165,6 +165,7 @@ EXEMPT: dict[str, tuple[str, ...]] = {
         "HISTORY_ROW_OVERHEAD_BYTES",
         "HISTORY_CHANGE_OVERHEAD_BYTES",
     ),
+    "It is a checksum.": ("FROZEN_LOGS_CHECKSUM",),
     "It restricts the configuration, which the seed chooses.": ("SHARDS_MAX", "NODES_MAX", "NODE_NAME"),
     "It belongs to a part that is not simulated.": (
         "PEER_MESSAGE_SIZE_BYTES_MAX",

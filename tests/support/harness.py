@@ -29,6 +29,7 @@ from kvcommon.transport import TRANSPORT_DEFAULT, async_channel
 from kvctl.playground.cluster import Playground
 from kvctl.remote.admin import Admin
 from kvctl.remote.probe import ClusterProbe
+from kvnode import cluster_version
 
 T = TypeVar("T")
 
@@ -194,6 +195,13 @@ async def connect_node(address: str, transport: str = TRANSPORT) -> AsyncIterato
         yield NodeStubs(channel, kv_pb2_grpc.KVStub(channel), cluster_pb2_grpc.ClusterStub(channel))
 
 
+THIS_BUILD: dict[str, Any] = {
+    "protocol_version": cluster_version.MAX_SUPPORTED,
+    "rules_digest": cluster_version.digest_of(cluster_version.MAX_SUPPORTED),
+}
+"""The fields of a peer message's header that identify the sender's build."""
+
+
 async def cluster_map(node: NodeStubs, cluster_id: str) -> members_pb2.ClusterMap:
     """Fetch the cluster map from a node by calling it as a joining node would."""
     introduce = node.channel.unary_unary(
@@ -201,7 +209,7 @@ async def cluster_map(node: NodeStubs, cluster_id: str) -> members_pb2.ClusterMa
         request_serializer=members_pb2.JoinRequest.SerializeToString,
         response_deserializer=members_pb2.JoinResponse.FromString,
     )
-    header = message_pb2.Message(from_node="test", cluster_id=cluster_id, from_uid="test")
+    header = message_pb2.Message(from_node="test", cluster_id=cluster_id, from_uid="test", **THIS_BUILD)
     answer: members_pb2.JoinResponse = await introduce(members_pb2.JoinRequest(message=header), timeout=30)
     return answer.map
 

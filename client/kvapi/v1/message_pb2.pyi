@@ -40,7 +40,7 @@ class TraceContext(_message.Message):
     def __init__(self, traceparent: _Optional[str] = ..., tracestate: _Optional[str] = ...) -> None: ...
 
 class Message(_message.Message):
-    __slots__ = ("id", "from_node", "to_node", "type", "sent_at", "trace", "cluster_id", "protocol_version", "from_incarnation", "from_uid", "history", "map_epoch")
+    __slots__ = ("id", "from_node", "to_node", "type", "sent_at", "trace", "cluster_id", "protocol_version", "rules_digest", "from_incarnation", "from_uid", "history", "map_epoch")
     ID_FIELD_NUMBER: _ClassVar[int]
     FROM_NODE_FIELD_NUMBER: _ClassVar[int]
     TO_NODE_FIELD_NUMBER: _ClassVar[int]
@@ -49,6 +49,7 @@ class Message(_message.Message):
     TRACE_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
+    RULES_DIGEST_FIELD_NUMBER: _ClassVar[int]
     FROM_INCARNATION_FIELD_NUMBER: _ClassVar[int]
     FROM_UID_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
@@ -61,8 +62,9 @@ class Message(_message.Message):
     trace: TraceContext
     cluster_id: str
     protocol_version: int
+    rules_digest: int
     from_incarnation: int
     from_uid: str
     history: int
     map_epoch: int
-    def __init__(self, id: _Optional[int] = ..., from_node: _Optional[str] = ..., to_node: _Optional[str] = ..., type: _Optional[_Union[MessageType, str]] = ..., sent_at: _Optional[int] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., cluster_id: _Optional[str] = ..., protocol_version: _Optional[int] = ..., from_incarnation: _Optional[int] = ..., from_uid: _Optional[str] = ..., history: _Optional[int] = ..., map_epoch: _Optional[int] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., from_node: _Optional[str] = ..., to_node: _Optional[str] = ..., type: _Optional[_Union[MessageType, str]] = ..., sent_at: _Optional[int] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., cluster_id: _Optional[str] = ..., protocol_version: _Optional[int] = ..., rules_digest: _Optional[int] = ..., from_incarnation: _Optional[int] = ..., from_uid: _Optional[str] = ..., history: _Optional[int] = ..., map_epoch: _Optional[int] = ...) -> None: ...

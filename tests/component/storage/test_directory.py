@@ -93,7 +93,7 @@ def test_directory_of_unknown_format_is_left_unchanged_and_unlocked(
     with pytest.raises(UnknownFormat, match=f"{tmp_path} has data format 9"):
         lock_data_dir(tmp_path)
     assert [entry.name for entry in tmp_path.iterdir()] == ["FORMAT"]
-    (tmp_path / "FORMAT").write_text("kvnode data format 1\n")
+    (tmp_path / "FORMAT").write_text("kvnode data format 3\n")
     taken(tmp_path)
 
 

@@ -87,7 +87,7 @@ def test_wal_check_is_skipped_if_the_node_starts_during_it(tmp_path: Path) -> No
 def test_empty_or_missing_data_dir_is_not_a_problem(tmp_path: Path) -> None:
     found = check_contents(make_target(tmp_path), is_running=False)
     assert [finding.found for finding in found] == [
-        "1: no FORMAT yet; the next start writes it",
+        "3: no FORMAT yet; the next start writes it",
         "empty: this node has not started yet",
     ]
     assert not list(tmp_path.iterdir())
@@ -220,5 +220,5 @@ def test_read_only_disk_ignores_all_writes(tmp_path: Path) -> None:
     disk.remove("FORMAT")
     disk.release_ballast()
     assert disk.restore_ballast()
-    assert disk.read("FORMAT").startswith(b"kvnode data format 1")
+    assert disk.read("FORMAT").startswith(b"kvnode data format 3")
     assert state_of(tmp_path) == before

@@ -306,3 +306,19 @@ async def test_empty_node_rejects_introduction_from_another_cluster(hosts: Hosts
     request = members_pb2.JoinRequest(message=message_pb2.Message(cluster_id="play", from_node="n2"))
     with pytest.raises(KvnodeError, match=r"n1 is configured for cluster unit, but .* for cluster play"):
         await hosts.handlers["n1"](request)
+
+
+@on_hosts
+async def test_empty_nodes_of_incompatible_builds_do_not_bootstrap(hosts: Hosts) -> None:
+    for name in ("n1", "n2", "n3"):
+        hosts.start(make_config(name))
+    respond = hosts.handlers["n3"]
+
+    async def respond_as_another_build(request: members_pb2.JoinRequest) -> Any:
+        response = await respond(request)
+        response.message.rules_digest += 1
+        return response
+
+    hosts.handlers["n3"] = respond_as_another_build
+    assert "n3 and n1 run different builds" in await hosts.wait_reasons["n1"].get()
+    assert hosts.founded == 0

@@ -95,6 +95,8 @@ def test_header_has_the_message_type_of_its_protocol(message: Any, kind: int) ->
         ({"cluster_id": "other"}, "belongs to cluster c1"),
         ({"cluster_id": ""}, "unset"),
         ({"protocol_version": 99}, "uses cluster version 99.*support a common version"),
+        ({"protocol_version": 1}, "uses cluster version 1.*no rolling upgrade from the release that b runs"),
+        ({"rules_digest": 7}, "b and a run different builds.*00000007"),
         ({"history": GENERATION + 1}, "another generation of cluster c1"),
         ({"history": 0}, "did not state its generation"),
         ({"to_node": "c"}, "a received a message for 'c'"),
@@ -204,3 +206,18 @@ def test_node_without_a_cluster_may_introduce_itself() -> None:
             setattr(other.message, name, value)
         with pytest.raises(WrongCluster):
             receiver.check_cluster(other)
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [({"protocol_version": 0}, "states no cluster version"), ({"rules_digest": 7}, "different builds")],
+)
+def test_incompatible_build_may_not_introduce_itself(changes: dict[str, int], reason: str) -> None:
+    """The cluster would otherwise admit a member that can never take part."""
+    with pytest.raises(WrongCluster, match=reason):
+        make_headers().check_cluster(message_from_b(history=0, **changes))
+
+
+def test_newer_release_may_introduce_itself() -> None:
+    newer = cluster_version.MAX_SUPPORTED + 1
+    make_headers().check_cluster(message_from_b(history=0, protocol_version=newer, rules_digest=7))

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from kvnode import __version__
+from kvnode import __version__, cluster_version
 from kvnode.errors import Corrupt, UnknownFormat
 from kvnode.storage import data_format, frame
 from kvnode.storage.data_format import FORMAT_NAME, VERSION, FormatVersion, ensure_format, read_format_file
@@ -17,6 +17,7 @@ from kvnode.storage.wal import Wal
 from tests.sim.disk import SimulatedDisk
 from tests.unit.storage.conftest import SEGMENT_SIZE_BYTES, Machine
 
+OWN = FormatVersion(VERSION, __version__, cluster_version.digest_of(VERSION))
 WHERE = "data"
 SEGMENT = "log-0000000000000001"
 
@@ -68,21 +69,22 @@ def test_new_directory_gets_format_file(machine: Machine) -> None:
     """The file records the format and the release. The next start changes nothing."""
     ensure_format(machine.disk, WHERE)
     assert (
-        machine.disk.read(FORMAT_NAME) == f"kvnode data format 1\nwritten by kvnode {__version__}\n".encode()
+        machine.disk.read(FORMAT_NAME)
+        == f"kvnode data format {VERSION}\nwritten by kvnode {__version__}\nrules {OWN.digest:08x}\n".encode()
     )
     before = machine.content()
     assert list(before) == [FORMAT_NAME]
     ensure_format(machine.restart(), WHERE)
     assert machine.content() == before
-    assert read_format_file(machine.disk, WHERE) == FormatVersion(VERSION, __version__)
+    assert read_format_file(machine.disk, WHERE) == OWN
 
 
-def test_directory_without_format_file_is_format_1(machine: Machine) -> None:
+def test_directory_without_format_file_has_the_format_of_its_segments(machine: Machine) -> None:
     """The file may be lost, or the disk was too full to write it. It is added, and the data is unchanged."""
     write_log(machine.disk)
     before = machine.content()
     ensure_format(machine.restart(), WHERE)
-    assert read_format_file(machine.disk, WHERE) == FormatVersion(1, __version__)
+    assert read_format_file(machine.disk, WHERE) == OWN
     after = machine.content()
     del after[FORMAT_NAME]
     assert after == before
@@ -94,8 +96,16 @@ def test_directory_without_format_file_is_format_1(machine: Machine) -> None:
     [
         (
             b"kvnode data format 9\nwritten by kvnode 3.4.0\n",
-            f"data has data format 9, from a newer release, but kvnode {__version__} reads format 1. "
+            f"data has data format 9, from a newer release, but kvnode {__version__} reads format {VERSION}. "
             "Nothing was changed. Install kvnode 3.4.0. Do not start from an older copy",
+        ),
+        (
+            b"kvnode data format 1\nwritten by kvnode 0.1.0\n",
+            "Install kvnode 0.1.0 again and start the cluster. To move its data to this build",
+        ),
+        (
+            b"kvnode data format %d\nwritten by kvnode 0.2.0\nrules 0000abcd\n" % VERSION,
+            f"by other rules ({OWN.digest:08x} instead of 0000abcd)",
         ),
         (b"kvnode data format 7\nwhat nobody knows yet", "Install a release of kvnode that reads format 7"),
         (
@@ -169,7 +179,7 @@ def test_format_file_is_deferred_on_full_disk(machine: Machine) -> None:
     assert read_format_file(machine.disk, WHERE) is None
     machine.limit(2**40)
     ensure_format(machine.restart(), WHERE)
-    assert read_format_file(machine.disk, WHERE) == FormatVersion(1, __version__)
+    assert read_format_file(machine.disk, WHERE) == OWN
 
 
 def _stop_at(disk: SimulatedDisk, sync: int) -> Callable[[str], None]:
@@ -198,9 +208,9 @@ def test_power_failure_at_any_moment_leaves_a_directory_that_starts(sync: int, o
             start(disk)
         disk.on_sync = None
         disk.crash()
-        assert read_format_file(disk, WHERE) in (None, FormatVersion(VERSION, __version__))
+        assert read_format_file(disk, WHERE) in (None, OWN)
         ensure_format(disk, WHERE)
-        assert read_format_file(disk, WHERE) == FormatVersion(VERSION, __version__)
+        assert read_format_file(disk, WHERE) == OWN
         found = list(Wal(disk, SEGMENT_SIZE_BYTES).recover())
         assert found[: len(expected)] == expected
 
@@ -209,5 +219,5 @@ def test_format_file_and_segments_share_one_version() -> None:
     disk = SimulatedDisk(random.Random(1))
     write_log(disk)
     assert data_format.version_of(disk, WHERE) == FormatVersion(VERSION)
-    put(disk, FORMAT_NAME, b"kvnode data format 1\n")
+    put(disk, FORMAT_NAME, b"kvnode data format %d\n" % VERSION)
     assert data_format.version_of(disk, WHERE) == FormatVersion(VERSION)

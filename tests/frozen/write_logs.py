@@ -1,0 +1,353 @@
+"""Write the frozen logs of the newest cluster version, and their effects. See tests/frozen/README.md."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from kvapi.v1 import kv_pb2
+from kvnode import cluster_version, limits, rules
+from kvnode.types import Entry
+from tests.frozen import logs
+from tests.support.keyspaces import ALL, NAME, PREFIX, delete_op, put_op, range_op
+from tests.support.state_machine import (
+    NOW,
+    Command,
+    Machine,
+    delete,
+    eventual,
+    get,
+    part,
+    put,
+    ranged,
+    request,
+    txn,
+    txn_to_proto,
+)
+
+KIB = 1024
+MIB = 1024 * KIB
+
+
+class Recorder:
+    """A state machine that records its entries. Each is a step of its own, except within `step`."""
+
+    def __init__(self) -> None:
+        self.machine = Machine()
+        self.steps: list[logs.Step] = []
+        self._is_grouping = False
+
+    def do(self, what: str = "", **fields: Any) -> Any:
+        """Apply the command with these fields, and return its result."""
+        command = Command(**{"hlc": NOW, **fields})
+        operation = command.WhichOneof("operation")
+        if operation == "keyspace":
+            operation += f".{command.keyspace.WhichOneof('operation')}"
+        if not self._is_grouping:
+            self.steps.append((f"{operation} {what}".strip(), []))
+        data = command.SerializeToString()
+        self.steps[-1][1].append(data)
+        return self.machine.apply(Entry(self.machine.applied + 1, 1, 1, data))
+
+    @contextmanager
+    def step(self, what: str) -> Iterator[None]:
+        """Record all entries of the block as one step."""
+        self.steps.append((what, []))
+        self._is_grouping = True
+        yield
+        self._is_grouping = False
+
+    def etcd(self, what: str = "", /, *, space_allowance: int = 0, **fields: Any) -> Any:
+        """Apply a write to a keyspace."""
+        return self.do(what, keyspace={"keyspace": NAME, **fields}, space_allowance=space_allowance)
+
+    def prepare(self, number: int, *operations: Any, what: str = "", **fields: Any) -> Any:
+        """Prepare a transaction that has this shard as one of two participants."""
+        prepare = {"transaction": _id(number), "participants": [0, 1], "part": part(*operations), **fields}
+        return self.do(what, prepare=prepare)
+
+    def finish_deletion(self) -> None:
+        """Apply the remaining steps of the keyspace's deletion."""
+        while self.machine.keyspaces.by_name[NAME].deletion is not None:
+            self.do(keyspace_step={"keyspace": NAME})
+
+
+def _id(number: int) -> Any:
+    return txn_to_proto(txn(number))
+
+
+def _session(number: int) -> bytes:
+    return b"%016d" % number
+
+
+def _keys(count: int, prefix: bytes = b"k") -> list[bytes]:
+    return [b"%b%05d" % (prefix, number) for number in range(count)]
+
+
+def _fill(log: Recorder, keys: list[bytes], value: bytes = b"v", **fields: Any) -> None:
+    with log.step(f"put {len(keys)} keys"):
+        for start in range(0, len(keys), 128):
+            puts = [{"put": {"key": key, "value": value, **fields}} for key in keys[start : start + 128]]
+            log.do(transact={"part": {"then": puts}})
+
+
+def keys(log: Recorder) -> None:
+    log.do(term_start={})
+    log.do(put={"key": b"a", "value": b"1"})
+    log.do("with a matching revision", put={"key": b"a", "value": b"2", "if_revision": 2})
+    for what in ("with another revision", "retried"):
+        log.do(what, put={"key": b"a", "if_revision": 2}, request=request(_session(1), 1))
+    for what in ("with a request id", "retried"):
+        log.do(what, put={"key": b"b", "value": b"1"}, request=request(_session(1), 2, acknowledged=1))
+    log.do("of the longest key", put={"key": b"k" * rules.KEY_SIZE_BYTES_MAX})
+    log.do("of the largest value", put={"key": b"large", "value": bytes(limits.VALUE_SIZE_BYTES_MAX)})
+    log.do(delete={"key": b"large"})
+    log.do("of a missing key", delete={"key": b"missing"})
+    log.do("sequential", put={"key": b"queue/", "sequential": True})
+    log.do("of an imported sequential name", put={"key": b"queue/%016x" % 0x5000})
+    for _ in range(2):
+        log.do("sequential", put={"key": b"queue/", "sequential": True})
+    _fill(log, _keys(5, b"p/"))
+    log.do("of a page", delete_prefix={"prefix": b"p/", "limit": 3})
+    log.do("of the rest", delete_prefix={"prefix": b"p/", "start": b"p/00003", "limit": 3})
+    log.do(collect={"horizon": log.machine.applied - 1})
+    log.do(configure={"voters": ["n1", "n2"], "outgoing": ["n1"], "learners": ["n3"]})
+    access = {"roles": [{"name": "r", "read": [b"a"]}], "users": [{"name": "u", "roles": ["r"], "number": 2}]}
+    cluster_map = {"epoch": 9, "level": 3, "members": [{"name": "n1", "uid": "u1"}], "access": access}
+    log.do(cluster={"map": cluster_map})
+    log.do("from an old epoch", cluster={"expected_epoch": 8, "map": {"epoch": 10}})
+    log.do("that begins a generation", term_start={}, begins_history=True, hlc=NOW + 1)
+
+
+def eventual_writes(log: Recorder) -> None:
+    log.do(put={"key": b"k", "value": b"strong"})
+    log.do("behind a strong write", sequence={"writes": [eventual(1, base=0)]})
+    log.do("with a duplicate", sequence={"writes": [eventual(1), eventual(2), eventual(3, b"gone", None)]})
+    log.do("of an older write", sequence={"writes": [eventual(1, hlc=NOW - 9, base=1, node="a")]})
+    log.do("from a fast clock", sequence={"writes": [eventual(4, b"fast", hlc=NOW + (60_000 << 16))]})
+    origin = {"node": "b", "incarnation": 1, "hlc": NOW}
+    for sequence, key in ((5, b"count"), (6, b"count"), (7, b"k")):
+        write = {**origin, "sequence": sequence, "key": key, "increment": 3, "ttl_ms": 900}
+        log.do("of an increment", sequence={"writes": [write]})
+    log.prepare(1, put(b"k"))
+    log.do("behind a lock", sequence={"writes": [eventual(8), eventual(9, value=b"later")]})
+    log.do(resolve={"transaction": _id(1), "commit": True, "succeeded": True, "committed_at": NOW})
+    count = rules.SUPERSEDED_WRITES_PER_SHARD_MAX + 1
+    log.do("of too many superseded writes", sequence={"writes": [eventual(10 + n, base=0) for n in range(count)]})
+    log.do(retire={"node": "b", "incarnation": 1})
+    log.do("from a retired origin", sequence={"writes": [eventual(10 + count)]})
+
+
+def expiry(log: Recorder) -> None:
+    lease = log.do(grant={"ttl_ms": 5_000, "owner": 2}).lease
+    log.do("with a lease", put={"key": b"leased", "lease": lease})
+    log.do("with a TTL", put={"key": b"expiring", "ttl_ms": 1_000})
+    log.do("that keeps the TTL", put={"key": b"expiring", "value": b"2", "keep_ttl": True})
+    log.do("with an unknown lease", put={"key": b"x", "lease": lease + (1 << 20)})
+    new_lease = {"then": [{"put": {"key": b"lock/", "sequential": True, "new_lease": {"ttl_ms": 9_000}}}]}
+    log.do("with a new lease", transact={"part": new_lease}, request=request(_session(1), 1))
+    expires = log.machine.version(b"expiring").expires
+    for number, age_ms in enumerate((expires + rules.OVERDUE_MS - 1, expires + rules.OVERDUE_MS), 1):
+        log.do("as time passes", term_start={}, age_ms=age_ms)
+        log.prepare(number, get(b"expiring"), what="of an expired key")
+        log.do(resolve={"transaction": _id(number)})
+    log.do("with a renewal", expire={"renew": [lease]}, age_ms=4_000)
+    log.do("without permission", revoke={"lease": lease, "allowed_prefixes": [b"other"]})
+    log.do(revoke={"lease": lease})
+    _fill(log, _keys(rules.EXPIRE_MAX + 1), ttl_ms=100)
+    for _ in range(4):
+        log.do(expire={}, age_ms=20_000)
+
+
+def transactions(log: Recorder) -> None:
+    _fill(log, _keys(rules.RANGE_LIMIT_DEFAULT + 1))
+    increment = kv_pb2.BatchOperation(increment={"key": b"count", "by": 2})
+    compares = [kv_pb2.Compare(key=b"k00000", value=b"v"), kv_pb2.Compare(key=b"none", exists=False)]
+    log.do(transact={"part": part(put(), get(), ranged(b"k"), delete(b"k00000"), increment, compare=compares)})
+    log.do("that fails its comparison", transact={"part": part(put(), compare=compares, otherwise=[get()])})
+    log.prepare(1, put(b"a"), get(b"b"), ranged(b"c"), request=request(_session(1), 1))
+    log.prepare(2, put(b"a"), what="of a locked key")
+    log.do("of a locked key", put={"key": b"cc"})
+    commit = {"commit": True, "succeeded": True, "committed_at": NOW}
+    log.do(decide={"transaction": _id(1), "response": b"\x08\x01", **commit})
+    log.do(forget={"transactions": [_id(1)]})
+    log.do("to abort", decide={"transaction": _id(2)})
+    log.prepare(2, put(b"a"), what="after its abort")
+    for number in (3, 4):
+        log.prepare(number, put(b"a", b"%d" % number), anchor=1)
+        log.do("unless it has voted", resolve={"transaction": _id(number), "unless_voted": True})
+        early = {"anchor": 1, "anchor_vote": number, "decided_up_to": number - 1, "response": b"\x08\x01"}
+        log.do("early", resolve={"transaction": _id(number), "early": early, **commit})
+
+
+def transaction_limits(log: Recorder) -> None:
+    _fill(log, [b"a", b"b"], bytes(rules.TRANSACTION_RESULTS_SIZE_BYTES_MAX // 2 - KIB))
+    log.do("with the largest results", transact={"part": part(get(b"a"), get(b"b"))})
+    log.do("with too large results", transact={"part": part(get(b"a"), get(b"b"), get(b"a"))})
+    log.do(transact={"part": part(delete(b"a"), delete(b"b"))})
+    cases: list[tuple[str, int, Callable[[int], Any]]] = [
+        ("transactions", rules.TRANSACTIONS_PREPARED_PER_SHARD_MAX, lambda n: put(b"%d" % n)),
+        ("ranges", rules.TRANSACTION_RANGES_PER_SHARD_MAX, lambda n: ranged(b"r%d" % n)),
+        ("bytes", rules.TRANSACTIONS_PREPARED_SIZE_BYTES_MAX // MIB, lambda n: put(b"%d" % n, bytes(MIB))),
+    ]
+    first = 1
+    for what, count, operation in cases:
+        numbers = range(first, first + count + 1)
+        with log.step(f"prepare too many {what}, and abort them"):
+            for number in numbers:
+                log.prepare(number, operation(number))
+            for number in numbers:
+                log.do(resolve={"transaction": _id(number)})
+        first += len(numbers)
+    with log.step("resolve more transactions than are remembered"):
+        for number in range(first, rules.TRANSACTION_OUTCOMES_PER_SHARD_MAX + 2):
+            log.do(resolve={"transaction": _id(number)})
+    log.prepare(1, put(), what="of a forgotten transaction")
+
+
+def session_limits(log: Recorder) -> None:
+    def write(what: str, session: int, sequence: int, hlc: int = NOW, **command: Any) -> None:
+        request_id = request(_session(session), sequence, started=hlc)
+        request_id.owner = session % 2
+        log.do(what, request=request_id, hlc=hlc, **(command or {"put": {"key": b"k"}}))
+
+    with log.step("keep too many results in a session"):
+        for sequence in range(1, rules.CLIENT_RESULTS_PER_SESSION_MAX + 2):
+            write("", 0, sequence)
+    for sequence in (1, 2):
+        write("retried", 0, sequence)
+    with log.step("open too many sessions"):
+        for session in range(1, rules.CLIENT_SESSIONS_PER_SHARD_MAX + 2):
+            write("", session, 1, NOW + session)
+    later = NOW + (rules.CLIENT_SESSION_IDLE_MS_MAX << 16) + 5_000
+    write("after half of the sessions have been idle for too long", 0, 1, later)
+    later += 10_000
+    log.do(put={"key": b"large", "value": bytes(MIB)})
+    read = {"transact": {"part": part(get(b"large"), put())}}
+    with log.step("keep too large results in a session"):
+        for sequence in range(1, rules.CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX // MIB + 1):
+            write("", 20_000, sequence, later, **read)
+    with log.step("keep too large results in all sessions"):
+        for session in range(rules.CLIENT_RESULTS_SIZE_BYTES_MAX // MIB):
+            write("", 20_001 + session, 1, later + 1 + session, **read)
+    log.do("of the responses", collect={"responses": True})
+    log.do(put={"key": b"large", "value": bytes(rules.SMALL_RESPONSE_SIZE_BYTES)})
+    for what in ("on a full store", "retried"):
+        write(what, 30_000, 1, later + 100, space_allowance=1, **read)
+
+
+def work_limits(log: Recorder) -> None:
+    _fill(log, _keys(8, b"large/"), bytes(MIB))
+    _fill(log, _keys(1_000, b"long/" + bytes(3 * KIB)))
+    _fill(log, _keys(5_000, b"small/"))
+    compare = kv_pb2.Compare(key=b"large/00000", operator=kv_pb2.COMPARE_OPERATOR_NOT_EQUAL, value=b"")
+    for count in (rules.ENTRY_WORK_MAX // KIB - 1, rules.ENTRY_WORK_MAX // KIB + 1):
+        log.do(f"that compares {count} MiB", transact={"part": part(put(), compare=[compare] * count)})
+    for prefix in (b"large/", b"long/", b"small/"):
+        log.do("of one step", delete_prefix={"prefix": prefix, "limit": 10_000})
+    log.do("of one step", collect={"horizon": log.machine.applied})
+
+
+def keyspace(log: Recorder) -> None:
+    log.etcd(create={})
+    log.etcd("again", create={})
+    log.etcd(announce={"node": "n1", "url": "http://127.0.0.1:2379"})
+    log.etcd(put={"key": b"a", "value": b"1"})
+    log.etcd(put={"key": b"a", "value": b"2", "prev_kv": True}, request=request(_session(1), 1))
+    log.do("into the keyspace", put={"key": PREFIX + b"native", "value": b"1"})
+    log.do("into the keyspace", sequence={"writes": [eventual(1, PREFIX + b"eventual")]})
+    log.etcd("with the shortest TTL", lease_grant={"ID": 7, "TTL": 1})
+    log.etcd("with the longest TTL", lease_grant={"ID": 8, "TTL": rules.KEYSPACE_LEASE_TTL_S_MAX + 1})
+    for lease in (7, 8, 9):
+        log.etcd("with a lease", put={"key": b"leased%d" % lease, "lease": lease})
+    nested = {"request_txn": {"success": [delete_op(key=b"native", prev_kv=True)]}}
+    success = [put_op(b"b"), range_op(**ALL, revision=3), range_op(**ALL, sort_order=2, limit=2), nested]
+    log.etcd(txn={"compare": [{"key": b"a", "target": 3, "value": b"2"}], "success": success})
+    log.etcd(delete_range={"key": b"a", "range_end": b"c", "prev_kv": True})
+    log.etcd(lease_revoke={"ID": 8})
+    log.do(expire={}, age_ms=10_000)
+    log.etcd(compact={"revision": 4})
+    log.etcd("of a compacted revision", txn={"success": [put_op(b"c"), range_op(key=b"a", revision=3)]})
+    log.do(keyspace_collect={"keyspace": NAME, "limit": 100})
+    log.etcd(retain={"age_ms": 1_000, "revisions": 2})
+    log.do(keyspace_collect={"keyspace": NAME, "limit": 100}, hlc=NOW + (2_000 << 16))
+    log.etcd(set_limits={"txn_operations_max": 500})
+    with log.step("announce too many nodes"):
+        for number in range(rules.KEYSPACE_ENDPOINTS_MAX):
+            log.etcd(announce={"node": f"m{number}", "url": "http://127.0.0.1:2379"})
+    log.etcd(drop={})
+    while NAME in log.machine.keyspaces.by_name:
+        log.do(keyspace_collect={"keyspace": NAME, "limit": 100})
+
+
+def keyspace_limits(log: Recorder) -> None:
+    log.etcd(create={})
+    log.etcd(lease_grant={"ID": 7, "TTL": 60})
+    with log.step("put keys with and without a lease"):
+        for prefix, lease in ((b"k", 0), (b"l", 7)):
+            names = _keys(rules.KEYSPACE_DELETE_WORK_MAX // 4, prefix)
+            for start in range(0, len(names), 100):
+                log.etcd(txn={"success": [put_op(key, lease=lease) for key in names[start : start + 100]]})
+    for count in (rules.DELETES_WITHOUT_SPACE, rules.DELETES_WITHOUT_SPACE + 1):
+        first = 100 * count
+        ranges = {"key": b"k%05d" % first, "range_end": b"k%05d" % (first + count)}
+        log.etcd(f"of {count} keys on a full store", delete_range=ranges, space_allowance=1)
+        log.finish_deletion()
+    log.etcd("in steps", delete_range={"key": b"k", "range_end": b"l"}, request=request(_session(1), 1))
+    log.etcd("during the deletion", put={"key": b"a"})
+    log.finish_deletion()
+    log.etcd("in steps", lease_revoke={"ID": 7})
+    log.finish_deletion()
+    log.etcd(put={"key": b"large", "value": bytes(MIB - KIB)})
+    for count in (3, 4, 10):
+        log.etcd(f"that returns {count} MiB", txn={"success": [put_op(b"a")] + [range_op(key=b"large")] * count})
+    log.do(keyspace_collect={"keyspace": NAME, "limit": 100_000, "is_urgent": True})
+
+
+def migration(log: Recorder) -> None:
+    def version(key: bytes, revision: int, **fields: Any) -> dict[str, Any]:
+        return {"key": key, "create_revision": 5, "mod_revision": revision, "version": 2, **fields}
+
+    log.etcd(create={"following": True})
+    log.etcd(lease_grant={"ID": 7, "TTL": 60}, importing=True)
+    log.etcd("of the keys", copy={"keys": [version(b"a", 9, value=b"1", lease=7), version(b"b", 8)], "revision": 10})
+    events = [{"kv": version(b"a", 11, value=b"2")}, {"type": 1, "kv": version(b"b", 11)}]
+    log.etcd("of events", copy={"events": events, "revision": 11})
+    log.etcd("with a gap", copy={"events": [{"kv": version(b"a", 13)}], "revision": 13})
+    log.etcd("while following", put={"key": b"a"})
+    log.etcd("that promotes", copy={"promote": True, "revision": 11})
+    log.etcd(put={"key": b"a"})
+
+
+SCRIPTS = (
+    keys,
+    eventual_writes,
+    expiry,
+    transactions,
+    transaction_limits,
+    session_limits,
+    work_limits,
+    keyspace,
+    keyspace_limits,
+    migration,
+)
+
+
+def main() -> None:
+    version = cluster_version.MAX_SUPPORTED
+    effects = ""
+    for script in SCRIPTS:
+        recorder = Recorder()
+        script(recorder)
+        path = logs.path_of(version, script.__name__)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        logs.write(path, recorder.steps)
+        effects += "".join(f"{line}\n" for line in logs.replay(script.__name__, recorder.steps))
+    (logs.FROZEN / str(version) / "effects.txt").write_text(effects)
+    print(f"Set FROZEN_LOGS_CHECKSUM in kvnode/rules.py to 0x{zlib.crc32(effects.encode()):08X}.")
+
+
+if __name__ == "__main__":
+    main()
