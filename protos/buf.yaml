@@ -21,6 +21,8 @@ breaking:
   use:
     # Keep the generated code compatible, not only the wire format.
     - FILE
+    - FIELD_NO_DELETE_UNLESS_NAME_RESERVED
+    - FIELD_NO_DELETE_UNLESS_NUMBER_RESERVED
   except:
     # Numbers that were reserved for future fields may be assigned later.
     - RESERVED_MESSAGE_NO_DELETE
@@ -29,6 +31,13 @@ breaking:
     - FILE_SAME_GO_PACKAGE
     - FILE_SAME_JAVA_MULTIPLE_FILES
     - FILE_SAME_JAVA_PACKAGE
+  ignore_only:
+    # Only nodes use these messages, so a field may be deleted if its name and number are reserved.
+    FIELD_NO_DELETE:
+      - kvapi/v1/failure_detection.proto
+      - kvapi/v1/members.proto
+      - kvapi/v1/message.proto
+      - kvapi/v1/replication.proto
   ignore:
     # No release has served this file's earlier definitions.
     - kvapi/v1/two_phase_commit.proto

@@ -31,18 +31,15 @@ from kvnode.codec.protobuf import Reader, UnusualEncoding
 class TraceContext(protobuf.Message):
     """The message `kvapi.v1.TraceContext`."""
 
-    __slots__ = ("traceparent", "tracestate")
+    __slots__ = ("traceparent",)
 
-    def __init__(self, *, traceparent: str = "", tracestate: str = "") -> None:
+    def __init__(self, *, traceparent: str = "") -> None:
         self.traceparent = traceparent
-        self.tracestate = tracestate
 
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.traceparent:
             protobuf.write_text(out, 1, self.traceparent)
-        if self.tracestate:
-            protobuf.write_text(out, 2, self.tracestate)
         return out.getvalue()
 
     @staticmethod
@@ -62,8 +59,6 @@ class TraceContext(protobuf.Message):
             tag = reader.tag()
             if tag == 10:
                 decoded.traceparent = reader.text()
-            elif tag == 18:
-                decoded.tracestate = reader.text()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -8100,13 +8095,12 @@ class ReadIndexRequest(protobuf.Message):
 class ReadIndexResponse(protobuf.Message):
     """The message `kvapi.v1.ReadIndexResponse`."""
 
-    __slots__ = ("index", "message", "term")
+    __slots__ = ("index", "message")
     MESSAGE_FIELD: Final = 1
 
-    def __init__(self, *, message: Message | None = None, index: int = 0, term: int = 0) -> None:
+    def __init__(self, *, message: Message | None = None, index: int = 0) -> None:
         self.message = message
         self.index = index
-        self.term = term
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -8114,8 +8108,6 @@ class ReadIndexResponse(protobuf.Message):
             protobuf.write_blob(out, 1, self.message.encode())
         if self.index:
             protobuf.write_uint64(out, 2, self.index)
-        if self.term:
-            protobuf.write_uint64(out, 3, self.term)
         return out.getvalue()
 
     @staticmethod
@@ -8137,8 +8129,6 @@ class ReadIndexResponse(protobuf.Message):
                 decoded.message = Message.read(reader, reader.enter())
             elif tag == 16:
                 decoded.index = reader.uint64()
-            elif tag == 24:
-                decoded.term = reader.uint64()
             else:
                 raise UnusualEncoding
         reader.leave(end)

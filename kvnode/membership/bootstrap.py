@@ -138,7 +138,7 @@ class Bootstrapper:
     async def _introduce(self, name: NodeName) -> members_pb2.JoinResponse | str:
         """Introduce this node to a peer. Return the response, or a description of the failure."""
         node = self.config.node
-        request = members_pb2.JoinRequest(address=node.advertise, zone=node.zone, founding=self._settings)
+        request = members_pb2.JoinRequest(address=node.advertise, zone=node.zone)
         try:
             response: members_pb2.JoinResponse = await self.transport.call(
                 name, self._add_header(request, name), POLL_TIMEOUT

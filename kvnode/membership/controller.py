@@ -261,7 +261,7 @@ class ClusterMapController(Subsystem):
         return [name for name, is_reached in zip(names, reached, strict=True) if not is_reached]
 
     async def _exchange_with(self, name: NodeName) -> bool:
-        request = members_pb2.JoinRequest(map=self.map, founding=self.bootstrap_settings)
+        request = members_pb2.JoinRequest(map=self.map)
         try:
             response = await self.transport.call(name, request, SEND_TIMEOUT)
             if node_of(response.message.from_node) != node_of(name):
@@ -476,9 +476,7 @@ class ClusterMapController(Subsystem):
 
         With `prepare`, the members also upgrade their data directories.
         """
-        request = members_pb2.JoinRequest(
-            map=self.map, founding=self.bootstrap_settings, prepare_level=version if prepare else 0
-        )
+        request = members_pb2.JoinRequest(map=self.map, prepare_level=version if prepare else 0)
         for name in self._joined_peers():
             copy = members_pb2.JoinRequest()
             copy.CopyFrom(request)

@@ -107,7 +107,7 @@ class Liveness(Subsystem):
         """Probe the target on behalf of a peer, or respond directly if this node is the target."""
         me = self.headers.me
         if request.target in ("", me):
-            return failure_detection_pb2.ProbeResponse(alive=True, incarnation=self.headers.incarnation)
+            return failure_detection_pb2.ProbeResponse(alive=True)
         if request.target not in self.headers.uids:
             return failure_detection_pb2.ProbeResponse(alive=False)
         probe = failure_detection_pb2.ProbeRequest(target=request.target)
@@ -115,7 +115,7 @@ class Liveness(Subsystem):
             response = await self.transport.call(request.target, probe, self.probe_timeout)
         except (PeerUnreachable, KvnodeError):
             return failure_detection_pb2.ProbeResponse(alive=False)
-        return failure_detection_pb2.ProbeResponse(alive=response.alive, incarnation=response.incarnation)
+        return failure_detection_pb2.ProbeResponse(alive=response.alive)
 
     def failed_nodes(self) -> list[NodeName]:
         """Return the members that this node considers FAILED."""

@@ -270,22 +270,22 @@ class Snapshots:
         sender = request.message.from_node
         now = self.driver.loop.time()
         if replica is None or not replica.raft.on_snapshot_offered(sender, request.term, now):
-            return self._response(request, replica, success=False)
+            return replication_pb2.InstallSnapshotResponse(success=False)
         self.driver.wake(request.shard)
         if not self._needs(replica, request.last_index):
-            return self._response(request, replica, success=True)
+            return replication_pb2.InstallSnapshotResponse(success=True)
         if replica.installing or self._installs.closed:
-            return self._response(request, replica, success=False)
+            return replication_pb2.InstallSnapshotResponse(success=False)
         incoming = self._incoming.get(request.shard)
         if request.offset == 0 and self._admit(replica, sender):
             incoming = IncomingSnapshot(replica, request, now)
             self._incoming[request.shard] = incoming
         elif request.offset == 0 or incoming is None or not incoming.includes(request):
-            return self._response(request, replica, success=False)
+            return replication_pb2.InstallSnapshotResponse(success=False)
         incoming.handlers += 1
         try:
             if not await self._receive(incoming, request):
-                return self._response(request, replica, success=False)
+                return replication_pb2.InstallSnapshotResponse(success=False)
             if not request.done:
                 return None
             await asyncio.shield(self._start_install(incoming, request))
@@ -296,11 +296,11 @@ class Snapshots:
             self._discard(incoming)
             if isinstance(error, OutOfSpace):
                 self._pause(incoming, sender)
-            return self._response(request, replica, success=False)
+            return replication_pb2.InstallSnapshotResponse(success=False)
         finally:
             incoming.handlers -= 1
             incoming.active_at = self.driver.loop.time()
-        return self._response(request, replica, success=True)
+        return replication_pb2.InstallSnapshotResponse(success=True)
 
     async def _receive(
         self, incoming: IncomingSnapshot, request: replication_pb2.InstallSnapshotRequest
@@ -466,16 +466,6 @@ class Snapshots:
             replica.installing = False
             self._discard(incoming)
             self.driver.wake(shard)
-
-    def _response(
-        self, request: replication_pb2.InstallSnapshotRequest, replica: Replica | None, success: bool
-    ) -> replication_pb2.InstallSnapshotResponse:
-        return replication_pb2.InstallSnapshotResponse(
-            shard=request.shard,
-            term=replica.raft.term if replica else 0,
-            success=success,
-            last_index=replica.applied if replica else 0,
-        )
 
 
 def _request(

@@ -280,7 +280,7 @@ class ConfirmReadIndex(Operation):
 
     def on_result(self, replica: Replica, result: Any) -> None:
         """Respond with the index."""
-        self.finish(ReadIndexResponse(index=result, term=replica.raft.term))
+        self.finish(ReadIndexResponse(index=result))
 
     def on_error(self, replica: Replica, error: KvnodeError) -> None:
         """Pass the error to the follower, which retries."""

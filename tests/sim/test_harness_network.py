@@ -45,11 +45,9 @@ class Peer:
         return TimeoutNowResponse(message=request.message)
 
     async def install(self, parts: AsyncIterator[InstallSnapshotRequest]) -> InstallSnapshotResponse:
-        size = 0
         async for part in parts:
             self.requests.append(part)
-            size += len(part.data)
-        return InstallSnapshotResponse(success=True, last_index=size)
+        return InstallSnapshotResponse(success=True)
 
 
 def world(loop: SimulatedLoop, quality: LinkQuality | None = None) -> tuple[Network, Peer, Peer]:
@@ -236,7 +234,6 @@ def test_snapshot_arrives_in_order_or_not_at_all() -> None:
         ]
         answer = await n1.endpoint.install_snapshot("n2", parts, 5.0)
         assert answer.success
-        assert answer.last_index == 2_000
         assert n2.requests == parts
         network.set_quality(LinkQuality(loss_probability=0.3), "n1", "n2")
         with pytest.raises(PeerUnreachable):

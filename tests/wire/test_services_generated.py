@@ -124,7 +124,7 @@ class Replication(pb_grpc.ReplicationServicer):
 
     async def InstallSnapshot(self, request_iterator: Any, context: Context) -> pb.InstallSnapshotResponse:
         size = sum([len(part.data) async for part in request_iterator])
-        return pb.InstallSnapshotResponse(success=True, last_index=size)
+        return pb.InstallSnapshotResponse(success=size == 1_000_000)
 
     async def ReadIndex(self, request: pb.ReadIndexRequest, context: Context) -> pb.ReadIndexResponse:
         if not request.shard:
@@ -143,12 +143,12 @@ async def test_generated_code_serves_and_calls_all_kinds(rig: Rig) -> None:
     assert (error.code(), error.details()) == (StatusCode.INVALID_ARGUMENT, "no shard")
 
     parts = [pb.InstallSnapshotRequest(data=b"x" * 50_000) for _ in range(20)]
-    assert (await soon(stub.InstallSnapshot(iter(parts)))).last_index == 1_000_000
+    assert (await soon(stub.InstallSnapshot(iter(parts)))).success
     by_hand = stub.InstallSnapshot()
     for part in parts:
         await soon(by_hand.write(part))
     await soon(by_hand.done_writing())
-    assert (await soon(by_hand)).last_index == 1_000_000
+    assert (await soon(by_hand)).success
 
     asked = [pb.AppendRequest(appends=[pb.ShardAppend(shard=shard)]) for shard in range(50)]
     answers = await soon(collect(stub.Append(iter(asked), wait_for_ready=True)))

@@ -150,11 +150,9 @@ class ProbeRequest(_message.Message):
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., target: _Optional[str] = ...) -> None: ...
 
 class ProbeResponse(_message.Message):
-    __slots__ = ("message", "alive", "incarnation")
+    __slots__ = ("message", "alive")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     ALIVE_FIELD_NUMBER: _ClassVar[int]
-    INCARNATION_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     alive: bool
-    incarnation: int
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., alive: bool = ..., incarnation: _Optional[int] = ...) -> None: ...
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., alive: bool = ...) -> None: ...

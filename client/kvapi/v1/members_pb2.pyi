@@ -80,20 +80,18 @@ class ClusterCommand(_message.Message):
     def __init__(self, expected_epoch: _Optional[int] = ..., map: _Optional[_Union[ClusterMap, _Mapping]] = ...) -> None: ...
 
 class JoinRequest(_message.Message):
-    __slots__ = ("message", "address", "zone", "founding", "map", "prepare_level")
+    __slots__ = ("message", "address", "zone", "map", "prepare_level")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     ZONE_FIELD_NUMBER: _ClassVar[int]
-    FOUNDING_FIELD_NUMBER: _ClassVar[int]
     MAP_FIELD_NUMBER: _ClassVar[int]
     PREPARE_LEVEL_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     address: str
     zone: str
-    founding: str
     map: ClusterMap
     prepare_level: int
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., address: _Optional[str] = ..., zone: _Optional[str] = ..., founding: _Optional[str] = ..., map: _Optional[_Union[ClusterMap, _Mapping]] = ..., prepare_level: _Optional[int] = ...) -> None: ...
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., address: _Optional[str] = ..., zone: _Optional[str] = ..., map: _Optional[_Union[ClusterMap, _Mapping]] = ..., prepare_level: _Optional[int] = ...) -> None: ...
 
 class JoinResponse(_message.Message):
     __slots__ = ("message", "founding", "map", "zone", "level_max")

@@ -32,12 +32,10 @@ NODE_STATE_FAILED: NodeState
 NODE_STATE_RECOVERING: NodeState
 
 class TraceContext(_message.Message):
-    __slots__ = ("traceparent", "tracestate")
+    __slots__ = ("traceparent",)
     TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
-    TRACESTATE_FIELD_NUMBER: _ClassVar[int]
     traceparent: str
-    tracestate: str
-    def __init__(self, traceparent: _Optional[str] = ..., tracestate: _Optional[str] = ...) -> None: ...
+    def __init__(self, traceparent: _Optional[str] = ...) -> None: ...
 
 class Message(_message.Message):
     __slots__ = ("id", "from_node", "to_node", "type", "sent_at", "trace", "cluster_id", "protocol_version", "from_incarnation", "from_uid", "history", "map_epoch")

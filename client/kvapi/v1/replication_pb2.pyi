@@ -129,18 +129,12 @@ class InstallSnapshotRequest(_message.Message):
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., shard: _Optional[int] = ..., term: _Optional[int] = ..., last_index: _Optional[int] = ..., last_term: _Optional[int] = ..., offset: _Optional[int] = ..., data: _Optional[bytes] = ..., crc32c: _Optional[int] = ..., done: bool = ...) -> None: ...
 
 class InstallSnapshotResponse(_message.Message):
-    __slots__ = ("message", "shard", "term", "success", "last_index")
+    __slots__ = ("message", "success")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
-    SHARD_FIELD_NUMBER: _ClassVar[int]
-    TERM_FIELD_NUMBER: _ClassVar[int]
     SUCCESS_FIELD_NUMBER: _ClassVar[int]
-    LAST_INDEX_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
-    shard: int
-    term: int
     success: bool
-    last_index: int
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., shard: _Optional[int] = ..., term: _Optional[int] = ..., success: bool = ..., last_index: _Optional[int] = ...) -> None: ...
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., success: bool = ...) -> None: ...
 
 class ReadIndexRequest(_message.Message):
     __slots__ = ("message", "shard", "term")
@@ -153,14 +147,12 @@ class ReadIndexRequest(_message.Message):
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., shard: _Optional[int] = ..., term: _Optional[int] = ...) -> None: ...
 
 class ReadIndexResponse(_message.Message):
-    __slots__ = ("message", "index", "term")
+    __slots__ = ("message", "index")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
-    TERM_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     index: int
-    term: int
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., index: _Optional[int] = ..., term: _Optional[int] = ...) -> None: ...
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., index: _Optional[int] = ...) -> None: ...
 
 class PutCommand(_message.Message):
     __slots__ = ("key", "value", "if_revision", "lease", "ttl_ms", "sequential", "keep_ttl")

@@ -46,7 +46,7 @@ class Peer(
             await asyncio.Event().wait()
         if not request.target:
             await abort(context, NotLeader("not me", leader="n3"))
-        return fd.ProbeResponse(alive=True, incarnation=7)
+        return fd.ProbeResponse(alive=True)
 
     async def Heartbeat(
         self, requests: AsyncIterator[fd.HeartbeatRequest], context: Any
@@ -124,7 +124,7 @@ def pair(request: pytest.FixtureRequest) -> Any:
 
 async def test_unary_stream_and_snapshot_calls_reach_the_peer(pair: tuple[str, str]) -> None:
     async with running_peer(pair) as (_, transport):
-        assert (await transport.call("n2", fd.ProbeRequest(target="n3"), 60)).incarnation == 7
+        assert (await transport.call("n2", fd.ProbeRequest(target="n3"), 60)).alive
         rounds = await asyncio.gather(
             *(transport.call("n2", HeartbeatRequest(round=n), 60) for n in range(50))
         )
