@@ -250,7 +250,8 @@ class Proposer:
 
 def _admit_lease(replica: Replica, command: Command) -> None:
     """Raise `Overloaded` if the shard has no room for the command's lease, and complete the command."""
-    if command.grant is None:
+    is_etcd_grant = command.keyspace is not None and command.keyspace.lease_grant is not None
+    if command.grant is None and not is_etcd_grant:
         transact = command.transact
         if transact is None or transact.part is None or not new_leases(transact.part.then):
             return

@@ -234,10 +234,6 @@ class KeyspaceEntry:
                 f"lease {grant.ID} of keyspace {request.keyspace} already exists; use another id, or 0",
                 kind="lease_exists",
             )
-        if len(expiry.leases.active) >= limits.LEASES_PER_SHARD_MAX:
-            raise Overloaded(
-                f"{limits.LEASES_PER_SHARD_MAX} leases are active in the shard, which is the maximum"
-            )
         ttl_s = min(max(grant.TTL, LEASE_TTL_S_MIN), limits.KEYSPACE_LEASE_TTL_S_MAX)
         owner = MIGRATED_OWNER if request.importing else request.owner & OWNER_MAX
         lease = lease or lease_id(machine.generation, self._index, request.shard, owner)

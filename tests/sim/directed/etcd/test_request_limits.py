@@ -1,4 +1,4 @@
-"""Tests a keyspace's equivalents of etcd's `--max-txn-ops` and `--max-request-bytes`."""
+"""Tests the lease limit, and a keyspace's equivalents of `--max-txn-ops` and `--max-request-bytes`."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ import pytest
 from kvapi.v1 import etcd_pb2
 from kvclient import AsyncClient
 from kvcommon.keyspaces import REQUEST_SIZE_BYTES_CEILING, TXN_OPERATIONS_CEILING
+from kvnode import limits
 from kvnode.etcd import gateway, gateway_json
-from tests.sim.cluster import SimulatedCluster
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.etcd.caller import Caller, EtcdError, create, keyspace_on
 from tests.sim.restores import in_cluster
 from tests.support.keyspaces import delete_op, put_op, range_op
@@ -151,3 +152,21 @@ def test_put_is_checked_against_the_overlapping_deletes_of_nested_transactions(
             await etcd.call("Txn", success=[*nested, put_op(key)])
 
     in_cluster(test)
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster(nodes=1)
+async def test_lease_limit_refuses_a_grant_before_it_is_logged(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "LEASES_PER_SHARD_MAX", 1)
+    etcd = await create(cluster)
+    await etcd.call("LeaseGrant", ID=1, TTL=600)
+    replicas = cluster.node("n1").replicas.values()
+    log = next(replica.raft.log for replica in replicas if replica.machine.keyspaces.by_name)
+    last_index = log.last_index
+    with pytest.raises(EtcdError, match="too many requests"):
+        await etcd.call("LeaseGrant", ID=2, TTL=600)
+    assert log.last_index == last_index
+    await etcd.call("LeaseRevoke", ID=1)
+    await etcd.call("LeaseGrant", ID=2, TTL=600)
