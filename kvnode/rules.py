@@ -106,8 +106,6 @@ READ_LOCKS_LISTED_MAX: Final = 128
 
 # ---- leases and expiry -------------------------------------------------------------------------------------
 
-LEASES_PER_SHARD_MAX: Final = 200_000
-"""The leases of one shard, which are all kept in memory. Exceeding this gives OVERLOADED."""
 EXPIRE_MAX = 256
 """The leases and keys that one log entry expires. This bounds the time to apply the entry."""
 OVERDUE_MS: Final = 200
