@@ -284,7 +284,7 @@ class ConfirmReadIndex(Operation[ReadIndexResponse]):
 
     def on_read_index(self, replica: Replica, index: Index) -> None:
         """Respond with the index."""
-        self.finish(ReadIndexResponse(index=index, term=replica.raft.term))
+        self.finish(ReadIndexResponse(index=index))
 
     def on_error(self, replica: Replica, error: KvnodeError) -> None:
         """Pass the error to the follower, which retries."""
