@@ -12,7 +12,7 @@ from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, Put
 from kvclient.errors import KvError
 from kvcommon.hashing import shard_of
-from kvnode.errors import KeyspaceError, KvnodeError
+from kvnode.errors import DeadlineExpired, KeyspaceError, KvnodeError
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.decisions import withhold_decisions
 from tests.sim.directed.etcd.caller import ALL, PREFIX, Caller, create, keyspace_on
@@ -153,6 +153,23 @@ async def test_isolated_leader_does_not_refuse_a_write_because_of_its_keyspace(
     with pytest.raises(KvnodeError) as caught:
         await serve(cluster.node(name).kv, kv_pb2.PutRequest(key=PREFIX + b"k"), timeout=0.2)
     assert not isinstance(caught.value, KeyspaceError)
+    cluster.network.heal()
+
+
+@on_simulated_cluster()
+async def test_isolated_leader_does_not_refuse_a_revocation_because_of_its_keyspace(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """A coroutine proposes the revocation, and it needs the same confirmation as a put."""
+    etcd = Caller(cluster)
+    await etcd.change(create={"following": True})
+    await etcd.change(importing=True, lease_grant={"ID": 7, "TTL": 60})
+    name = cluster.leader(0).name
+    leader = cluster.node(name)
+    [lease] = leader.replicas[0].machine.expiry.leases.active
+    cluster.network.partition([name], [other for other in cluster.nodes if other != name])
+    with pytest.raises(DeadlineExpired, match="confirmed the leader"):
+        await serve(leader.kv, kv_pb2.RevokeRequest(lease=lease), timeout=0.2)
     cluster.network.heal()
 
 
