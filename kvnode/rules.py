@@ -9,7 +9,7 @@ from typing import Final
 
 from kvcommon import keyspaces
 
-FROZEN_LOGS_CHECKSUM: Final = 0x2AED573F
+FROZEN_LOGS_CHECKSUM: Final = 0x663EAA1B
 """The CRC-32 of the newest `effects.txt` in tests/frozen/. It stands for the rules that are not constants."""
 
 # ---- keys and time -----------------------------------------------------------------------------------------

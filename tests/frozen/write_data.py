@@ -1,4 +1,4 @@
-"""Write a frozen data directory, a backup of it, and their expected contents. See tests/frozen/README.md.
+"""Write the data directories of three nodes, a backup, and their contents. See tests/frozen/README.md.
 
 The script uses only the SDK and the commands, so that it also runs with the sources of an earlier release.
 """
@@ -16,19 +16,24 @@ import urllib.request
 from pathlib import Path
 from typing import Any
 
+import grpc
+
 import kvclient
+from kvapi.v1.access_pb2 import ListAccessRequest
+from kvapi.v1.access_pb2_grpc import AccessStub
 from kvctl.playground.cluster import Playground, free_base_port
 
 SHARDS = 2
 DAY_S = 86_400
 SETTINGS = {"storage.segment_size_bytes": 1 << 20, "storage.ballast_size_bytes": 0}
+PENDING = (b"pending/flushed", b"pending/logged")
+"""The keys of two eventual writes that only n1 has. Each has its key as its value."""
 ALL_KEYS = {"key": "AA==", "range_end": "AA=="}
 
 
-def kvctl(cluster: Playground, *arguments: str) -> str:
-    """Run kvctl, and return its output."""
+def _kvctl(cluster: Playground, *arguments: str) -> None:
     command = [sys.executable, "-P", "-m", "kvctl", "--endpoints", cluster.endpoints[0], *arguments]
-    return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=90).stdout
+    subprocess.run(command, stdout=subprocess.DEVNULL, check=True, timeout=90)
 
 
 def etcd(cluster: Playground, method: str, **request: Any) -> Any:
@@ -43,15 +48,24 @@ def contents(cluster: Playground) -> dict[str, Any]:
     """Return everything that both a restart and a restore must keep."""
     with kvclient.connect_sync(f"{cluster.uri}?timeout=60") as kv:
         keys = {
-            item.key.hex(): [item.value.hex(), item.revision, item.create_revision, item.version, item.ttl is not None]
+            item.key.hex(): [
+                item.value.hex(),
+                item.revision,
+                item.create_revision,
+                item.version,
+                item.ttl_remaining is not None,
+            ]
             for item in kv.range(prefix="")
+            if item.key not in PENDING
         }
+    with grpc.insecure_channel(cluster.endpoints[0]) as channel:
+        access = AccessStub(channel).ListAccess(ListAccessRequest(), timeout=60).rules
     return {
         "keys": keys,
         "etcd keys": etcd(cluster, "kv/range", **ALL_KEYS)["kvs"],
         "etcd leases": sorted(lease["ID"] for lease in etcd(cluster, "lease/leases")["leases"]),
-        "roles": json.loads(kvctl(cluster, "--json", "role", "list")),
-        "users": [[user["name"], user["roles"]] for user in json.loads(kvctl(cluster, "--json", "user", "list"))],
+        "roles": [[role.name, [prefix.hex() for prefix in role.read]] for role in access.roles],
+        "users": [[user.name, *user.roles] for user in access.users],
     }
 
 
@@ -63,7 +77,7 @@ def _write_everything(cluster: Playground, prefix: str, etcd_lease: int) -> None
         kv.put(f"{prefix}/long/".ljust(4096, "k"), "")
         kv.put(f"{prefix}/large", bytes(5_000))
         kv.put(f"{prefix}/expiring", "soon", ttl=DAY_S)
-        kv.put(f"{prefix}/queue/", "job", sequential=True)
+        kv.put(f"{prefix}/{{queue}}/", "job", sequential=True)
         lease = kv.lease(DAY_S).__enter__()  # Leaving the block would revoke it.
         kv.put(f"{prefix}/leased", "held", lease=lease)
         kv.put(f"{prefix}/deleted", "gone")
@@ -77,31 +91,44 @@ def _write_everything(cluster: Playground, prefix: str, etcd_lease: int) -> None
     for name, lease in (("plain", 0), ("plain", 0), ("leased", etcd_lease)):
         key = base64.b64encode(f"{prefix}/{name}".encode()).decode()
         etcd(cluster, "kv/put", key=key, value=key, lease=lease)
-    kvctl(cluster, "role", "set", prefix, "--read", prefix)
-    kvctl(cluster, "user", "set", f"{prefix}-user", "--role", prefix)
+    _kvctl(cluster, "role", "set", prefix, "--read", prefix)
+    _kvctl(cluster, "user", "set", f"{prefix}-user", prefix)
+
+
+def _leave_pending_writes(cluster: Playground) -> None:
+    """Kill all nodes. The recent writes of n2 and n3, and the second pending one, are then only in a WAL."""
+    cluster.kill("n2")
+    cluster.kill("n3")
+    for key in PENDING:
+        cluster.stop("n1")
+        cluster.start("n1")
+        with kvclient.connect_sync(f"kv://{cluster.endpoints[0]}?timeout=60") as kv:
+            kv.put(key, key, consistency="eventual")
+    cluster.kill("n1")
 
 
 def _anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
-    return member.replace(uid=0, gid=0, uname="", gname="", mtime=0)
+    return member.replace(uid=0, gid=0, uname="", gname="", mtime=0, deep=False)
 
 
 def main(target: Path) -> None:
-    with tempfile.TemporaryDirectory() as root:
-        Playground.create(root, 1, free_base_port(2), shards=SHARDS, settings=SETTINGS, etcd=True)
-        with Playground(root) as cluster:
-            cluster.create_keyspace()
-            _write_everything(cluster, "flushed", 1)
-            cluster.stop("n1")
-            cluster.up()
-            _write_everything(cluster, "logged", 2)
-            expected = {"cluster": cluster.cluster_id, **contents(cluster)}
-            (target / "backup.kvb").unlink(missing_ok=True)
-            kvctl(cluster, "backup", str(target / "backup.kvb"))
-            cluster.kill("n1")  # The second half of the writes is then only in the WAL.
-            data = cluster.node("n1").data_path
-            with tarfile.open(target / "data.tar.xz", "w:xz") as archive:
-                archive.add(data, "data", filter=_anonymous)
-            shutil.copyfile(data / "FORMAT", target / "FORMAT")
+    with (
+        tempfile.TemporaryDirectory() as root,
+        Playground.create(root, 3, free_base_port(6), shards=SHARDS, settings=SETTINGS, etcd=True) as cluster,
+    ):
+        cluster.create_keyspace()
+        _write_everything(cluster, "flushed", 1)
+        cluster.down()
+        cluster.up()
+        _write_everything(cluster, "logged", 2)
+        expected = {"cluster": cluster.cluster_id, "contents": contents(cluster)}
+        (target / "backup.kvb").unlink(missing_ok=True)
+        _kvctl(cluster, "backup", str(target / "backup.kvb"))
+        _leave_pending_writes(cluster)
+        with tarfile.open(target / "data.tar.xz", "w:xz") as archive:
+            for node in cluster.nodes:
+                archive.add(node.data_path, node.name, filter=_anonymous)
+        shutil.copyfile(cluster.node("n1").data_path / "FORMAT", target / "FORMAT")
     (target / "contents.json").write_text(json.dumps(expected, separators=(",", ":")) + "\n")
 
 

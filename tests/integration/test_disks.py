@@ -27,6 +27,7 @@ from kvclient.errors import NoSpace
 from kvctl.playground.cluster import Playground, PlaygroundError, free_base_port
 from kvctl.remote.probe import ClusterProbe
 from kvnode.process import exit_codes
+from kvnode.storage import data_format
 from tests.support import harness
 from tests.support.cluster import start_cluster
 
@@ -189,7 +190,7 @@ def test_newer_data_format_is_rejected_without_modifying_files(cluster: Playgrou
     code, output = _run(node.config_path)
     assert code == 65, output
     assert f"{node.data_path} has data format 9" in output
-    assert "reads format 1" in output
+    assert f"reads format {data_format.VERSION}" in output
     assert "Install kvnode 9.1.0" in output
     assert {
         path: (path.stat().st_mtime_ns, path.stat().st_size) for path in node.data_path.rglob("*")

@@ -1,32 +1,71 @@
-"""Tests a rolling upgrade of a running cluster to the simulated release in `tests.support.next_release`."""
+"""Tests clusters whose nodes run different builds: rolling upgrades, rollbacks, and builds that must not mix."""
 
 from __future__ import annotations
 
 import asyncio
-import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Sequence
+from pathlib import Path
 
 import grpc
 import pytest
 
+import kvclient
 from kvapi.v1 import cluster_pb2
+from kvcommon.hashing import shard_of
 from kvctl.playground.cluster import Playground, PlaygroundError
 from kvnode.cluster_version import MAX_SUPPORTED
+from tests.frozen.write_data import ALL_KEYS, etcd
 from tests.integration.test_members import kvctl
-from tests.support import harness
-from tests.support.cluster import STABLE_LEADERS, start_cluster
-from tests.support.next_release import COMMAND, VARIABLE
+from tests.support import builds, harness
+from tests.support.cluster import STABLE_LEADERS, create_cluster, start_cluster
+
+SETTINGS = {**STABLE_LEADERS, **harness.SMALL_STORAGE, **harness.EARLY_SNAPSHOTS}
+ACCOUNTS = [f"account/{number}" for number in range(6)]
 
 
-@contextmanager
-def next_release() -> Iterator[None]:
-    """Make the nodes that start within the block run the next release."""
-    os.environ[VARIABLE] = "1"
-    try:
-        yield
-    finally:
-        del os.environ[VARIABLE]
+class Load:
+    """A client that repeats each kind of write, and fails as soon as one of them fails."""
+
+    def __init__(self, client: kvclient.AsyncClient) -> None:
+        self._client = client
+        self.rounds = 0
+        self._is_stopping = False
+        self._task = asyncio.create_task(self._run())
+
+    async def _run(self) -> None:
+        kv = self._client
+        while not self._is_stopping:
+            await kv.put(f"strong/{self.rounds:06}", bytes(4096))
+            await kv.put(f"eventual/{self.rounds:06}", "", consistency="eventual")
+            await kv.put(f"expiring/{self.rounds}", "", ttl=0.2)
+            await kv.put(f"etcd/{{default}}{self.rounds:06}", "")
+            await kv.delete_prefix("expiring/1")
+            async with kv.lock("upgrade"):
+                await kv.run_in_transaction(self._increment_all)
+            self.rounds += 1
+
+    async def _increment_all(self, transaction: kvclient.AsyncOptimisticTransaction) -> None:
+        for key in ACCOUNTS:
+            item = await transaction.get(key)
+            transaction.put(key, str(int(item.text if item else 0) + 1))
+
+    async def progress(self) -> None:
+        """Wait for ten more rounds."""
+        wanted = self.rounds + 10
+        await harness.eventually(lambda: self.rounds >= wanted or self._task.done(), "ten rounds of writes")
+        if self._task.done():
+            await self._task
+
+    async def stop_and_check(self, cluster: Playground) -> None:
+        """Check that the replicas are equal, and that each acknowledged write has taken effect once."""
+        self._is_stopping = True
+        await self._task
+        await asyncio.to_thread(harness.await_agreement, cluster)
+        for prefix in ("strong/", "eventual/"):
+            assert len([item async for item in self._client.range(prefix=prefix)]) == self.rounds
+        balances = [item.text async for item in self._client.range(prefix="account/")]
+        assert balances == [str(self.rounds)] * len(ACCOUNTS)
+        assert etcd(cluster, "kv/range", **ALL_KEYS, count_only=True)["count"] == str(self.rounds)
 
 
 async def _finish(cluster: Playground) -> str:
@@ -51,60 +90,89 @@ async def _finish(cluster: Playground) -> str:
         return await harness.until_async(decision, what="a decision about the upgrade")
 
 
-async def _restart(cluster: Playground, name: str) -> None:
-    await asyncio.to_thread(cluster.stop, name)
-    await asyncio.to_thread(cluster.start, name)
-    await asyncio.to_thread(cluster.wait_serving)
+def _start(cluster: Playground, name: str, build: Sequence[str]) -> None:
+    Playground.create(cluster.directory, command=build)
+    cluster.start(name)
 
 
-async def test_rolling_upgrade_can_be_rolled_back_until_finished() -> None:
-    """The nodes are upgraded one at a time under load, with a partial rollback, and no write fails.
+def _log_of(cluster: Playground, name: str) -> str:
+    return cluster.node(name).log_path.read_text()
 
-    The upgrade cannot be finished until all nodes run the new release. Afterwards, the old release rejects
-    the data directory with a clear message.
+
+async def test_rolling_upgrade_can_be_rolled_back_until_finished(tmp_path: Path) -> None:
+    """An earlier commit is upgraded to this build under load, with a rollback, and no write fails or is lost.
+
+    The upgrade cannot be finished until all nodes run the new build. Afterwards, the old one rejects the data
+    directory with a clear message.
     """
-    with start_cluster(settings=STABLE_LEADERS, command=COMMAND) as cluster:
-        await _roll(cluster)
+    old = builds.build_of(builds.PREVIOUS, tmp_path / "previous")
+    new = builds.NEXT_RELEASE
+    with start_cluster(settings=SETTINGS, shards=4, command=old, etcd=True) as cluster:
+        async with harness.connect(cluster) as client:
+            load = Load(client)
 
+            async def switch(name: str, build: Sequence[str], *, kill: bool = False) -> None:
+                await asyncio.to_thread(cluster.kill if kill else cluster.stop, name)
+                await load.progress()
+                await asyncio.to_thread(_start, cluster, name, build)
+                await asyncio.to_thread(cluster.wait_serving)
+                await asyncio.to_thread(harness.restore_preferred_leaders, cluster)
+                await load.progress()
 
-async def _roll(cluster: Playground) -> None:
-    async with harness.connect(cluster) as client:
-        written = 0
-        stop = asyncio.Event()
-
-        async def write() -> None:
-            nonlocal written
-            while not stop.is_set():
-                await client.put(f"upgrade/{written % 50}", str(written))
-                written += 1
-                await asyncio.sleep(0.005)
-
-        writer = asyncio.create_task(write())
-        assert "there is no upgrade to finish" in await asyncio.to_thread(
-            kvctl, cluster, "node", "finish-upgrade"
-        )
-        with next_release():
-            await _restart(cluster, "n1")
-            await _restart(cluster, "n3")
-        # This makes n3 the leader of shard 0, so n3 decides.
-        await asyncio.to_thread(harness.restore_preferred_leaders, cluster)
-        assert "n2 does not run the new release yet" in await _finish(cluster)
-        # After the rejection, the previous release still accepts the data directories.
-        for name in ("n2", "n1"):
-            await _restart(cluster, name)
-        with next_release():
-            for name in ("n1", "n2"):
-                await _restart(cluster, name)
-            assert f"version is now {MAX_SUPPORTED + 1}" in await _finish(cluster)
+            finished = await asyncio.to_thread(kvctl, cluster, "node", "finish-upgrade")
+            assert "there is no upgrade to finish" in finished
+            # After a kill, the other build must replay entries from the WAL.
+            await switch("n1", new, kill=True)
+            await switch("n3", new)
+            # n3 leads shard 0, so the new build decides.
+            assert "n2 does not run the new release yet" in await _finish(cluster)
+            await switch("n1", old, kill=True)
+            await switch("n3", old)
             for name in cluster.names:
-                await _restart(cluster, name)
-        await harness.eventually(lambda: written > 100 or writer.done(), "the hundredth write")
-        stop.set()
-        await writer
-        harness.await_agreement(cluster)
-    await asyncio.to_thread(cluster.stop, "n3")
-    with pytest.raises(PlaygroundError) as refused:
-        await asyncio.to_thread(cluster.start, "n3")
-    assert f"has data format {MAX_SUPPORTED + 1}, from a newer release" in refused.value.log_tail
-    with next_release():
-        await asyncio.to_thread(cluster.start, "n3")
+                await switch(name, new)
+            assert f"version is now {MAX_SUPPORTED + 1}" in await _finish(cluster)
+            await switch("n2", new)
+            await load.stop_and_check(cluster)
+        assert "snapshot installed" in _log_of(cluster, "n1")
+        cluster.stop("n3")
+        with pytest.raises(PlaygroundError) as refused:
+            _start(cluster, "n3", old)
+        assert f"has data format {MAX_SUPPORTED + 1}, from a newer release" in refused.value.log_tail
+        _start(cluster, "n3", new)
+
+
+def test_build_with_a_changed_rule_cannot_open_a_data_directory() -> None:
+    with start_cluster(nodes=1) as cluster:
+        cluster.stop("n1")
+        with pytest.raises(PlaygroundError) as refused:
+            _start(cluster, "n1", builds.CHANGED_RULE)
+        assert "this build applies its entries by other rules" in refused.value.log_tail
+
+
+def test_member_with_a_changed_rule_gets_no_entry() -> None:
+    """The node has lost its FORMAT file, so only its peers can notice that its build differs."""
+    with start_cluster(settings=STABLE_LEADERS) as cluster, harness.connect_sync(cluster) as kv:
+        cluster.stop("n3")
+        written = kv.put("key", "value")
+        (cluster.node("n3").data_path / "FORMAT").unlink()
+        _start(cluster, "n3", builds.CHANGED_RULE)
+        for name in cluster.names:
+            harness.until(lambda name=name: "run different builds" in _log_of(cluster, name), "a refusal")  # type: ignore[misc]
+        kv.put("key", "another value")
+        shard = harness.statuses(cluster)["n3"].shards[shard_of(b"key", cluster.shards)]
+        assert shard.last_index < written.revision
+
+
+@pytest.mark.parametrize("odd_node", ["n1", "n3"], ids=["first node", "other node"])
+def test_release_0_1_cannot_bootstrap_with_this_build(odd_node: str, tmp_path: Path) -> None:
+    old = builds.build_of(builds.RELEASE_0_1, tmp_path / "release")
+    cluster = create_cluster(tmp_path / "cluster", 3, 2, None)
+    try:
+        for name in cluster.names:
+            _start(cluster, name, old if name == odd_node else builds.THIS_BUILD)
+        refusal = f"there is no rolling upgrade from the release that {odd_node} runs"
+        for name in cluster.names:
+            harness.until(lambda name=name: refusal in _log_of(cluster, name), "a refusal")  # type: ignore[misc]
+        assert not any("bootstrapping the cluster" in _log_of(cluster, name) for name in cluster.names)
+    finally:
+        cluster.down()

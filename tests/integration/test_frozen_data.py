@@ -1,0 +1,106 @@
+"""Tests that real nodes read the data directories and backups of earlier builds (invariant 37).
+
+If a test here fails, read tests/frozen/README.md before you change anything in that directory.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvctl.playground.cluster import Playground
+from kvnode import cluster_version
+from tests.frozen.logs import FROZEN
+from tests.frozen.write_data import PENDING, SETTINGS, SHARDS, contents, etcd
+from tests.support import harness
+from tests.support.cluster import create_cluster
+from tests.support.restored import kvnode, restore
+
+SUPPORTED = range(cluster_version.MIN_SUPPORTED, cluster_version.MAX_SUPPORTED + 1)
+ALL = sorted({*SUPPORTED, *(int(path.parent.name) for path in FROZEN.glob("*/FORMAT"))})
+
+
+def expected_of(version: int) -> Any:
+    return json.loads((FROZEN / str(version) / "contents.json").read_text())
+
+
+def cluster_on_frozen_data(version: int, directory: Path) -> Playground:
+    """Create a cluster whose nodes have the frozen data directories, without starting it."""
+    cluster = create_cluster(directory / "cluster", 3, SHARDS, SETTINGS, etcd=True)
+    record = cluster.directory / "cluster.json"
+    for file in (record, *(node.config_path for node in cluster.nodes)):
+        file.write_text(file.read_text().replace(cluster.cluster_id, expected_of(version)["cluster"]))
+    subprocess.run(["tar", "-xf", FROZEN / str(version) / "data.tar.xz", "-C", directory], check=True)
+    for node in cluster.nodes:
+        (directory / node.name).rename(node.data_path)
+    return cluster
+
+
+@contextmanager
+def running(cluster: Playground) -> Iterator[None]:
+    try:
+        with cluster:
+            yield
+    except BaseException:
+        harness.print_logs(cluster)
+        raise
+
+
+def check_contents(cluster: Playground, version: int) -> None:
+    """Check that nothing is lost, that each key is in its shard, and that revisions continue."""
+    expected = expected_of(version)["contents"]
+    assert contents(cluster) == expected
+    with harness.connect_sync(cluster) as kv:
+        for key, (value, revision, *_) in expected["keys"].items():
+            item = kv.get(bytes.fromhex(key))
+            assert item is not None
+            assert (item.value.hex(), item.revision) == (value, revision)
+        assert kv.increment("counter").value == 3
+    newest = max(int(item["mod_revision"]) for item in expected["etcd keys"])
+    assert int(etcd(cluster, "kv/put", key="YQ==")["header"]["revision"]) > newest
+
+
+@pytest.mark.parametrize("version", SUPPORTED)
+def test_data_directories_are_opened(version: int, tmp_path: Path) -> None:
+    cluster = cluster_on_frozen_data(version, tmp_path)
+    with running(cluster):
+        harness.await_agreement(cluster)
+        with harness.connect_sync(cluster) as kv:
+            assert [item.value for item in kv.range(prefix="pending/")] == list(PENDING)
+        check_contents(cluster, version)
+
+
+@pytest.mark.parametrize("version", ALL)
+def test_backup_is_restored(version: int, tmp_path: Path) -> None:
+    cluster = create_cluster(tmp_path, 1, SHARDS + 1, SETTINGS, etcd=True)
+    restore(FROZEN / str(version) / "backup.kvb", cluster)
+    with running(cluster):
+        check_contents(cluster, version)
+
+
+def files_of(directory: Path) -> dict[Path, tuple[bytes, int]]:
+    paths = [directory, *directory.rglob("*")]
+    return {path: (path.read_bytes() if path.is_file() else b"", path.stat().st_mtime_ns) for path in paths}
+
+
+@pytest.mark.parametrize("version", [version for version in ALL if version not in SUPPORTED])
+def test_older_data_directory_is_refused_untouched(version: int, tmp_path: Path) -> None:
+    node = cluster_on_frozen_data(version, tmp_path).node("n1")
+    before = files_of(node.data_path)
+    for command in (
+        ["run"],
+        ["force-new-cluster"],
+        ["salvage", tmp_path / "salvaged.kvb"],
+        ["restore", FROZEN / str(version) / "backup.kvb", "--cluster.id", "restored"],
+    ):
+        done = kvnode(*command, "--config", node.config_path, "--node.data_dir", node.data_path, exit_code=65)
+        output = (done.stdout + done.stderr).decode()
+        assert f"has data format {version}, from an earlier release" in output
+        assert "run kvctl backup there, and kvnode restore here" in output
+        assert files_of(node.data_path) == before
