@@ -35,8 +35,24 @@ nav:
           - py-key-value and FastMCP: frameworks/key_value.md
           - limits: frameworks/limits.md
   - Operating:
+      - Production checklist: operations/checklist.md
+      - Under systemd:
+          - Overview: operations/index.md
+          - Install: operations/install.md
+          - Configure a node: operations/configure.md
+          - Schedule backups: operations/backups.md
+          - Monitor the cluster: operations/monitor.md
+          - Stop and start a node: operations/restart.md
+          - Upgrade and roll back: operations/upgrade.md
+          - Read the logs: operations/logs.md
+          - Alert runbooks: operations/alerts.md
+          - Troubleshooting: operations/troubleshooting.md
+          - Free disk space: operations/disk_space.md
+          - Replace a disk or a host: operations/disk_failure.md
+          - Move to a new cluster: operations/new_cluster.md
+          - Several nodes on one host: operations/several_nodes.md
+          - Uninstall: operations/uninstall.md
       - Deploy:
-          - Operations guide: operations.md
           - Containers: containers.md
           - Kubernetes: kubernetes.md
           - Security: security.md

@@ -1,8 +1,8 @@
-"""A mergeable latency histogram that records a value in about half a microsecond.
+"""A mergeable latency histogram that is fast enough to record every request.
 
 The buckets are log-linear as in HdrHistogram, 32 for each power of two, so a percentile is off by at most
-1/32. `kvapi.v1.Histogram` uses the same buckets. The HdrHistogram package is 2.5 times slower, so only `kvctl
-bench` uses it, for its file formats.
+1/32. `kvapi.v1.Histogram` uses the same buckets. The HdrHistogram package is slower (ADR 10), so only
+`kvctl bench` uses it, for its file formats.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ tests:
                 The process has exited, its host is unreachable, or its event loop is stuck and /metrics
                 returns 503. The cluster keeps serving while a majority of each shard's replicas is up. Check
                 `kvctl status` and the node's log, then restart the node.
-              runbook: docs/operations.md#a-node-is-down-or-unreachable
+              runbook: docs/operations/alerts.md#a-node-is-down-or-unreachable
 
   - name: a node that crashes every three minutes, one that was upgraded, one that is left alone
     interval: 1m

@@ -37,7 +37,7 @@ groups:
             The process has exited, its host is unreachable, or its event loop is stuck and /metrics returns
             503. The cluster keeps serving while a majority of each shard's replicas is up. Check `kvctl
             status` and the node's log, then restart the node.
-          runbook: docs/operations.md#a-node-is-down-or-unreachable
+          runbook: docs/operations/alerts.md#a-node-is-down-or-unreachable
 
       - alert: KvnodeRestartsOften
         expr: delta(kvnode_incarnation[30m]) > 3
@@ -48,7 +48,7 @@ groups:
             The node is crashing, being killed by its watchdog, or being restarted manually. systemd stops
             restarting a unit that fails six times in ten minutes, but only this alert detects a slower crash
             loop. Check the journal for the reason of each exit.
-          runbook: docs/operations.md#a-node-restarts-often
+          runbook: docs/operations/alerts.md#a-node-restarts-often
 
       - alert: KvnodePeerFailed
         expr: max by (peer) (kvnode_peer_state{state="FAILED"}) == 1
@@ -60,7 +60,7 @@ groups:
             Run `kvctl events` to see which node detected the failure, when and why. If only some nodes report
             it, a network link is down and the node itself may be healthy. Compare kvnode_peer_state across
             the nodes.
-          runbook: docs/operations.md#a-node-is-down-or-unreachable
+          runbook: docs/operations/alerts.md#a-node-is-down-or-unreachable
 
       - alert: KvnodeShardWithoutLeader
         expr: sum by (shard) (kvnode_shard_leader) < 1
@@ -72,7 +72,7 @@ groups:
             Strong requests to this shard fail with NO_LEADER. An election takes about a second, so a majority
             of the replicas is probably down or partitioned. Run `kvctl topology` to list the replicas and
             `kvctl status` to see which of them respond.
-          runbook: docs/operations.md#a-shard-has-no-leader-or-frequent-elections
+          runbook: docs/operations/alerts.md#a-shard-has-no-leader-or-frequent-elections
 
       - alert: KvnodeElectionsOften
         expr: sum by (shard) (increase(kvnode_elections_won_total[15m])) > 4
@@ -83,7 +83,7 @@ groups:
             Each election blocks the shard's writes for a second or two. Run `kvctl availability` to see the
             causes. Common ones are a flapping network link and a leader whose event loop or disk stalls (see
             KvnodeEventLoopLag and KvnodeFsyncSlow).
-          runbook: docs/operations.md#a-shard-has-no-leader-or-frequent-elections
+          runbook: docs/operations/alerts.md#a-shard-has-no-leader-or-frequent-elections
 
       - alert: KvnodeErrorBudgetBurnsFast
         expr: kvnode:request_errors:ratio_rate5m > 14.4 * 0.001 and kvnode:request_errors:ratio_rate1h > 14.4 * 0.001
@@ -131,7 +131,7 @@ groups:
           description: >-
             The node accepts writes only as fast as it can flush them. Give its disk more operations per
             second, or reduce the rate of writes.
-          runbook: docs/operations.md#writes-are-throttled
+          runbook: docs/operations/alerts.md#writes-are-throttled
 
       - alert: KvnodeReadsSlow
         expr: >-
@@ -178,7 +178,7 @@ groups:
           description: >-
             The disk is stalled. The node gives up leadership automatically and rejoins when the disk
             recovers. Check the kernel log. If the stall persists, stop the node and replace the disk.
-          runbook: docs/operations.md#a-disk-is-stalled-or-running-out-of-space
+          runbook: docs/operations/alerts.md#a-disk-is-stalled-or-running-out-of-space
 
       - alert: KvnodeDiskNearlyFull
         expr: kvnode_disk_free_bytes < 2 * 1024 ^ 3
@@ -189,7 +189,7 @@ groups:
           description: >-
             The node rejects writes when it runs out of space. Free some space, enlarge the disk, raise
             storage.quota_bytes, or delete keys.
-          runbook: docs/operations.md#a-disk-is-stalled-or-running-out-of-space
+          runbook: docs/operations/alerts.md#a-disk-is-stalled-or-running-out-of-space
 
       - alert: KvnodeDiskFillsUp
         expr: predict_linear(kvnode_disk_free_bytes[1h], 6 * 3600) < 0
@@ -201,7 +201,7 @@ groups:
             Check kvnode_wal_size_bytes and kvnode_store_size_bytes to see whether kvnode is using the space.
             The WAL grows when flushes are slow or a follower lags. If the store grows, delete keys or add
             space.
-          runbook: docs/operations.md#a-disk-is-stalled-or-running-out-of-space
+          runbook: docs/operations/alerts.md#a-disk-is-stalled-or-running-out-of-space
 
       - alert: KvnodeStoreNearlyFull
         expr: kvnode_store_used_bytes / kvnode_store_limit_bytes > 0.8
@@ -211,7 +211,7 @@ groups:
           summary: "{{ $labels.instance }}: the store uses {{ $value | humanizePercentage }} of its limit"
           description: >-
             At the limit, writes that add data are rejected. Delete keys, or give the node more space.
-          runbook: docs/operations.md#the-store-is-full
+          runbook: docs/operations/disk_space.md#the-store-is-full
 
       - alert: KvnodeStoreFull
         expr: kvnode_store_full == 1
@@ -221,7 +221,7 @@ groups:
           description: >-
             Reads, deletes and expiry still work. Delete keys, or give the node more space. Writes then resume
             automatically.
-          runbook: docs/operations.md#the-store-is-full
+          runbook: docs/operations/disk_space.md#the-store-is-full
 
       - alert: KvnodeOutOfSpace
         expr: kvnode_out_of_space == 1
@@ -231,7 +231,7 @@ groups:
           description: >-
             Reads still work. Free space in the data directory's file system, or raise storage.quota_bytes.
             Writes then resume automatically.
-          runbook: docs/operations.md#a-disk-is-stalled-or-running-out-of-space
+          runbook: docs/operations/alerts.md#a-disk-is-stalled-or-running-out-of-space
 
       - alert: KvnodeFollowerLags
         expr: max by (instance, peer) (kvnode_replication_lag_entries) > 4096
@@ -243,7 +243,7 @@ groups:
             The follower is slow or unreachable, so its shards tolerate one failure fewer. If it misses more
             than the retained WAL (replication.wal_retention_bytes), it needs a snapshot. Check its disk,
             event loop and network.
-          runbook: docs/operations.md#a-follower-is-lagging
+          runbook: docs/operations/alerts.md#a-follower-is-lagging
 
       - alert: KvnodeReplicaStale
         expr: max by (instance) (kvnode_shard_staleness_seconds) > 5
@@ -254,7 +254,7 @@ groups:
           description: >-
             This node forwards bounded reads to the leaders and returns old values for eventual reads. Either
             it cannot reach a leader, or it applies entries too slowly. Check kvnode_shard_apply_lag_entries.
-          runbook: docs/operations.md#a-follower-is-lagging
+          runbook: docs/operations/alerts.md#a-follower-is-lagging
 
       - alert: KvnodeQueueNearlyFull
         expr: kvnode_queue_fill_ratio > 0.8
@@ -267,7 +267,7 @@ groups:
             When the queue is full, requests are rejected as OVERLOADED. Either the load is too high or the
             queue is blocked. The proposals, reads and eventual queues wait for a majority. The leader and
             forwards queues wait for a leader. The locks and transactions queues wait for long transactions.
-          runbook: docs/operations.md#a-queue-is-nearly-full
+          runbook: docs/operations/alerts.md#a-queue-is-nearly-full
 
       - alert: KvnodeTransactionStuck
         expr: kvnode_transaction_oldest_seconds > 30
@@ -278,7 +278,7 @@ groups:
           description: >-
             One of the transaction's shards is probably unreachable, so check that each has a leader. Run `kvctl
             txn list` to find the transaction and `kvctl txn resolve` to apply the anchor's decision.
-          runbook: docs/operations.md#a-transaction-is-stuck
+          runbook: docs/operations/alerts.md#a-transaction-is-stuck
 
       - alert: KvnodeEventLoopLag
         expr: kvnode_event_loop_lag_recent_seconds > 0.3
@@ -302,7 +302,7 @@ groups:
             Another node's clock is ahead of this node's. Eventual writes may be misordered by up to the skew,
             and timestamps more than clock.skew_ms_max ahead are rejected. Check NTP on every node. The node
             for which this alert does not fire is the one that is ahead.
-          runbook: docs/operations.md#clock-skew-is-too-large
+          runbook: docs/operations/alerts.md#clock-skew-is-too-large
 
       - alert: KvnodeGrpcLimitExceeded
         expr: sum by (instance, limit) (increase(kvnode_grpc_rejected_total[10m])) > 10
@@ -314,7 +314,7 @@ groups:
           description: >-
             A client is sending too many requests or too much data, or is too slow. The node's log has the
             addresses of the connections that it closed.
-          runbook: docs/operations.md#a-grpc-limit-is-exceeded
+          runbook: docs/operations/alerts.md#a-grpc-limit-is-exceeded
 
       - alert: KvnodeCertificateExpires
         expr: kvnode_certificate_expires_seconds < kvnode_certificate_warning_seconds
@@ -326,7 +326,7 @@ groups:
           description: >-
             An expired credential is rejected. Renew a certificate with `kvctl cert renew`, rotate a CA with
             `kvctl cert rotate`, or create a token with `kvctl token new`.
-          runbook: docs/operations.md#a-certificate-is-about-to-expire
+          runbook: docs/operations/alerts.md#a-certificate-is-about-to-expire
 
       - alert: KvnodeRowCorrupt
         expr: kvnode_corrupt_shards > 0 or increase(kvnode_repairs_total[1h]) > 0
@@ -336,7 +336,7 @@ groups:
           description: >-
             The node repairs the shard from another replica automatically. The corruption points to a faulty
             disk or faulty memory, so check both.
-          runbook: docs/operations.md#a-stored-row-is-corrupt
+          runbook: docs/operations/alerts.md#a-stored-row-is-corrupt
 
       - alert: KvnodeBackupTooOld
         expr: abs(time() - max(kvnode_last_backup_timestamp_seconds)) > 13 * 3600
@@ -347,4 +347,4 @@ groups:
           description: >-
             No backup was stored and verified in that time, or the cluster has never had one. Check the
             journal of kvnode-backup.service, or the log of the CronJob.
-          runbook: docs/operations.md#schedule-backups
+          runbook: docs/operations/backups.md#schedule-backups

@@ -48,9 +48,20 @@ def run_in_playground(text: str, place: Path) -> str:
     return printed
 
 
-def test_readme_example_works(tmp_path: Path) -> None:
+def statements_of(explanation: str) -> set[str]:
+    """Return the parts of an explanation without the trace id, the times and the nodes, which all vary."""
+    words = re.sub(r"^\w+ +| \(usually .*?\)|[\d.,]+ (of [\d.,]+ )?m?s | on n\d", "", explanation)
+    return {part.strip() for part in re.split(r"[:,;.]", words)}
+
+
+def test_readme_examples_print_what_it_shows(tmp_path: Path, grpcurl: Path) -> None:
+    response, explained = re.findall(r"^```text\n(.*?)^```$", README, re.DOTALL | re.MULTILINE)
     printed = run_in_playground(README, tmp_path)
-    assert "\nhello\nThis process holds the lock" in printed
+    assert "\nsold\nThis process holds the lock" in printed
+    assert f"\n{response}" in printed
+    explanation = " ".join(printed.rpartition("ok  revision")[2].splitlines()[1:])
+    assert statements_of(explained.splitlines()[-1]) <= statements_of(explanation), explanation
+    assert re.search(r"waiting for fsync on n[23]", explanation)
 
 
 def test_readme_ratios_are_those_of_the_saved_benchmark() -> None:

@@ -1,4 +1,4 @@
-"""Runs every command in docs/operations.md and compares its output with the page."""
+"""Runs every command in docs/operations/ and compares its output with the pages."""
 
 from __future__ import annotations
 
@@ -19,12 +19,14 @@ from tests.systemd.sandbox.machine import Machine
 from tests.systemd.sandbox.network import Network
 from tests.systemd.workstation import Host, Workstation
 
-PAGE = ROOT / "docs" / "operations.md"
+GUIDE = ROOT / "docs" / "operations"
+INDEX = GUIDE / "index.md"
+PAGES = [GUIDE / name for name in re.findall(r"^\| \[.*?\]\((.*?)\)", INDEX.read_text(), re.MULTILINE)]
+"""The pages in the table of the index, which is the order in which their commands run."""
 ALERTS = ROOT / "monitoring" / "prometheus" / "alerts.yml"
 WORKSTATION = "workstation"
 HOSTS = ("kv1", "kv2", "kv3", "kv4")
-BLOCKS = blocks(PAGE.read_text())
-SECTIONS = list(dict.fromkeys(block.section for block in BLOCKS))
+BLOCKS = [(page, block) for page in PAGES for block in blocks(page.read_text())]
 OWN_PROGRAMS = ("kvctl", "kvnode")
 RETRY_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.1
@@ -40,8 +42,12 @@ Manual starts also count toward the limit. The output that the page shows is una
 """
 
 
+def section_of(page: Path, block: Block) -> str:
+    return f"{page.stem}: {block.section}" if block.section else page.stem
+
+
 class Walkthrough:
-    """Runs each block of the page once, in order, on empty hosts at 10.0.0.1 to 10.0.0.4."""
+    """Runs each block of the pages once, in order, on empty hosts at 10.0.0.1 to 10.0.0.4."""
 
     def __init__(self, places: dict[str, Host | Workstation]) -> None:
         self._places = places
@@ -53,13 +59,14 @@ class Walkthrough:
         if self._failed:
             pytest.fail(f"not reached: {self._failed} failed", pytrace=False)
         last = max(
-            (number for number, block in enumerate(self._remaining) if block.section == section), default=-1
+            (number for number, step in enumerate(self._remaining) if section_of(*step) == section),
+            default=-1,
         )
         steps = self._remaining[: last + 1]
         self._remaining = self._remaining[last + 1 :]
-        for block in steps:
-            self._failed = f"{PAGE}:{block.line}"
-            execute(block, self._places[block.place])
+        for page, block in steps:
+            self._failed = f"{page}:{block.line}"
+            execute(page, block, self._places[block.place])
         self._failed = ""
 
 
@@ -82,15 +89,15 @@ def walkthrough(installed: Path, tmp_path_factory: pytest.TempPathFactory) -> It
         )
 
 
-def execute(block: Block, place: Host | Workstation) -> None:
+def execute(page: Path, block: Block, place: Host | Workstation) -> None:
     """Run a block and compare its output. Retry a repeatable block until it matches or times out."""
     began = time.monotonic()
     while why := mismatch(block, *(done := place.run(block.commands))):
         if not block.is_repeatable or time.monotonic() - began > RETRY_TIMEOUT_S:
             details = f"--- on {block.place}\n{block.commands}--- printed\n{done[1]}"
-            pytest.fail(f"{PAGE}:{block.line}: {why}\n{details}", pytrace=False)
+            pytest.fail(f"{page}:{block.line}: {why}\n{details}", pytrace=False)
         time.sleep(POLL_INTERVAL_S)
-    print(f"{PAGE.name}:{block.line} on {block.place}, {time.monotonic() - began:.1f} s")
+    print(f"{page.name}:{block.line} on {block.place}, {time.monotonic() - began:.1f} s")
 
 
 def mismatch(block: Block, exit_code: int, printed: str) -> str:
@@ -100,41 +107,47 @@ def mismatch(block: Block, exit_code: int, printed: str) -> str:
     return difference(block.expected, printed)
 
 
-@pytest.mark.parametrize("section", SECTIONS)
+@pytest.mark.parametrize("section", list(dict.fromkeys(section_of(*step) for step in BLOCKS)))
 def test_commands_behave_as_documented(walkthrough: Walkthrough, section: str) -> None:
     walkthrough.run_through(section)
 
 
-# ---- static checks of the page ----
+# ---- static checks of the pages ----
 
 
-def test_every_shell_block_is_executed_and_its_host_is_named_above_it() -> None:
-    text = PAGE.read_text()
+def test_every_shell_block_is_executed() -> None:
+    text = "".join(page.read_text() for page in GUIDE.glob("*.md"))
     assert len(BLOCKS) == len(re.findall(r"^\s*```+ *(?:sh|bash|console|shell)\b", text, re.MULTILINE)) > 30
-    assert {block.place for block in BLOCKS} == {WORKSTATION, *HOSTS}
-    for block in BLOCKS:
-        above = "\n".join(text.splitlines()[: block.line - 1]).rsplit("```\n", 1)[-1]
+    assert {block.place for _, block in BLOCKS} == {WORKSTATION, *HOSTS}
+
+
+def test_host_of_every_block_is_named_above_it() -> None:
+    for page, block in BLOCKS:
+        above = "\n".join(page.read_text().splitlines()[: block.line - 1]).rsplit("```\n", 1)[-1]
+        above = above.replace(
+            "the hosts kv1 to kv3", ""
+        )  # Each page introduces the cluster with these words.
         assert block.place == WORKSTATION or block.place in above, (
-            f"{PAGE}:{block.line}: the text above the block must name the host {block.place}"
+            f"{page}:{block.line}: the text above the block must name the host {block.place}"
         )
 
 
 def test_inline_commands_also_appear_in_an_executed_block() -> None:
     """This ensures that a `kvctl` or `kvnode` command in the running text has been tested."""
-    executed = " ".join(" ".join(block.commands.split()) for block in BLOCKS)
-    for line, command in inline_commands(PAGE.read_text(), OWN_PROGRAMS):
-        assert command in executed, f"{PAGE}:{line}: {command} appears in the text but in no block"
+    executed = " ".join(" ".join(block.commands.split()) for _, block in BLOCKS)
+    for page in PAGES:
+        for line, command in inline_commands(page.read_text(), OWN_PROGRAMS):
+            assert command in executed, f"{page}:{line}: {command} appears in the text but in no block"
 
 
 @pytest.mark.smoke
 def test_table_of_reloadable_settings_matches_the_code() -> None:
-    table = PAGE.read_text().partition("### Reload\n")[2].partition("\n\nFor instance")[0]
+    table = anchors((GUIDE / "configure.md").read_text())["reload"]
     assert re.findall(r"^\| `([a-z_.]+)`", table, re.MULTILINE) == list(RELOADABLE)
 
 
 @pytest.mark.smoke
-def test_alerts_that_link_to_the_page_link_to_a_section_that_names_them() -> None:
-    text = PAGE.read_text()
+def test_alerts_that_link_to_a_page_link_to_a_section_that_names_them() -> None:
     rules = [
         rule
         for group in yaml.safe_load(ALERTS.read_text())["groups"]
@@ -142,18 +155,20 @@ def test_alerts_that_link_to_the_page_link_to_a_section_that_names_them() -> Non
         if "alert" in rule
     ]
     linked = {rule["alert"]: rule["annotations"]["runbook"].partition("#") for rule in rules}
-    ours = {alert: anchor for alert, (page, _, anchor) in linked.items() if page == "docs/operations.md"}
-    assert len(ours) > 10
-    sections = anchors(text)
-    assert {
-        alert: anchor for alert, anchor in ours.items() if f"`{alert}`" not in sections.get(anchor, "")
-    } == {}
+    sections = {
+        alert: anchors((ROOT / page).read_text()).get(anchor, "")
+        for alert, (page, _, anchor) in linked.items()
+        if ROOT / page in PAGES
+    }
+    assert len(sections) > 10
+    assert [alert for alert, section in sections.items() if f"`{alert}`" not in section] == []
 
 
-def test_links_and_anchors_resolve() -> None:
-    for target in re.findall(r"\]\(([^)\s]+)\)", PAGE.read_text()):
+@pytest.mark.parametrize("page", sorted(GUIDE.glob("*.md")), ids=lambda page: page.stem)
+def test_links_and_anchors_resolve(page: Path) -> None:
+    for target in re.findall(r"\]\(([^)\s]+)\)", page.read_text()):
         path, _, anchor = target.partition("#")
-        file = (PAGE.parent / path) if path else PAGE
+        file = (GUIDE / path) if path else page
         assert file.exists(), target
         assert not anchor or anchor in anchors(file.read_text()), target
 

@@ -1,4 +1,4 @@
-"""The hosts and the operator's workstation on which the commands of docs/operations.md run.
+"""The hosts and the operator's workstation on which the commands of docs/operations/ run.
 
 The hosts are sandbox machines. The workstation is a directory and a shell in their network. It uses the
 programs of the real machine, except for these stubs:

@@ -238,7 +238,7 @@ REMAINING = (
         own_files=("tests/console/*", "client/kvctl/console/*", "client/kvctl/activity/*", "constraints.txt"),
     ),
     _deployment(
-        "systemd", "systemd/*", "deploy/debian/*", "tools/deb.py", "docs/operations.md", "kvnode/process/*"
+        "systemd", "systemd/*", "deploy/debian/*", "tools/deb.py", "docs/operations/*", "kvnode/process/*"
     ),
     _deployment(
         "containers",

@@ -59,7 +59,13 @@ def labels_of(name: str) -> set[str]:
     }
 
 
-RUNBOOKS = ("docs/operations.md", "docs/latency.md", "docs/partial_failures.md")
+RUNBOOKS = (
+    "docs/operations/alerts.md",
+    "docs/operations/backups.md",
+    "docs/operations/disk_space.md",
+    "docs/latency.md",
+    "docs/partial_failures.md",
+)
 
 
 def rules() -> list[dict[str, Any]]:

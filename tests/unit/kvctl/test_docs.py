@@ -59,6 +59,13 @@ def test_documented_command_lines_parse(page: Path) -> None:
                 )
 
 
+def test_commands_of_the_production_checklist_parse() -> None:
+    commands = re.findall(r"`kvctl ([^`]*)`", (ROOT / "docs/operations/checklist.md").read_text())
+    assert commands
+    for command in commands:
+        parse(PROGRAM, shlex.split(command))
+
+
 def test_check_finds_command_lines_and_detects_unknown_options() -> None:
     assert len(list(command_lines(ROOT / "docs" / "cli.md"))) > 100
     with pytest.raises(Exception, match="--no-such"):
