@@ -124,9 +124,7 @@ def test_every_shell_block_is_executed() -> None:
 def test_host_of_every_block_is_named_above_it() -> None:
     for page, block in BLOCKS:
         above = "\n".join(page.read_text().splitlines()[: block.line - 1]).rsplit("```\n", 1)[-1]
-        above = above.replace(
-            "the hosts kv1 to kv3", ""
-        )  # Each page introduces the cluster with these words.
+        above = above.replace("the hosts kv1 to kv3", "")  # The pages introduce the cluster like this.
         assert block.place == WORKSTATION or block.place in above, (
             f"{page}:{block.line}: the text above the block must name the host {block.place}"
         )
