@@ -12,9 +12,7 @@ data directories therefore also carry a digest, which each build computes from i
 from __future__ import annotations
 
 import zlib
-from typing import Final
-
-from google.protobuf.descriptor import Descriptor
+from typing import Any, Final
 
 from kvapi.v1.replication_pb2 import Command
 from kvnode import rules
@@ -49,7 +47,7 @@ def compute_digest() -> int:
     return zlib.crc32(repr((constants, _shape(Command.DESCRIPTOR, []))).encode())
 
 
-def _shape(message: Descriptor, seen: list[str]) -> object:
+def _shape(message: Any, seen: list[str]) -> object:
     """Describe a message by the numbers and types of its fields. Names are not part of the encoding."""
     if message.full_name in seen:
         return seen.index(message.full_name)

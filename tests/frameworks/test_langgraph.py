@@ -6,9 +6,11 @@ import asyncio
 import itertools
 import operator
 import random
+import subprocess
 import uuid
 from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Annotated, Any, TypedDict
 
 import pytest
@@ -26,6 +28,7 @@ import kvtesting
 from kvclient.contrib import _large_values
 from kvclient.contrib.langgraph import KvnodeSaver
 from tests.frameworks.adapter_support import AWKWARD_IDENTIFIERS, after_call, in_forked_child, patient
+from tests.support import builds
 from tests.support.doc_examples import Example, examples
 
 MIB = 1024 * 1024
@@ -257,6 +260,27 @@ def test_large_state_is_kept_until_the_thread_is_deleted(
     last, previous = saver.list(thread(), limit=2)
     assert last.checkpoint["channel_values"]["log"] == [LARGE]
     assert [write[2] for write in previous.pending_writes] == [[LARGE]]
+    saver.delete_thread("t")
+    assert kv.count() == 0
+
+
+def test_large_records_of_release_0_1_are_read_and_deleted(
+    saver: KvnodeSaver, kv: kvclient.Client, kvnode_url: str, tmp_path: Path
+) -> None:
+    script = f"""
+from langgraph.checkpoint.base import empty_checkpoint
+from kvclient.contrib.langgraph import KvnodeSaver
+saver = KvnodeSaver({kvnode_url!r})
+config = saver.put({thread()}, empty_checkpoint() | {{"channel_values": {{"value": b"x" * {2 * MIB}}}}}, {{}}, {{}})
+saver.put_writes(config, [("a", b"y" * {2 * MIB})], "task")
+"""
+    subprocess.run(builds.python_of(builds.RELEASE_0_1, tmp_path / "release", script), check=True, timeout=90)
+    found: Any = saver.get_tuple(thread())
+    assert next(iter(kv.range(prefix="langgraph/checkpoints/"))).value.startswith(b"*")
+    assert value_of(found) == b"x" * 2 * MIB
+    saver.put_writes(found.config, [("a", b"ignored"), ("b", b"new")], "task")
+    found = saver.get_tuple(thread())
+    assert [write[2] for write in found.pending_writes] == [b"y" * 2 * MIB, b"new"]
     saver.delete_thread("t")
     assert kv.count() == 0
 

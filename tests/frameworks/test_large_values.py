@@ -67,9 +67,8 @@ def test_all_keys_are_under_the_prefix(values: LargeValues, kv: kvclient.Client)
         lambda values, new: values.put_existing(KEY, new),
         lambda values, new: values.put_many({KEY: new}),
         lambda values, new: values.replace(KEY, values.kv.get(KEY), new),
-        lambda values, new: values.update(KEY, lambda _: new),
     ],
-    ids=["put", "put_existing", "put_many", "replace", "update"],
+    ids=["put", "put_existing", "put_many", "replace"],
 )
 def test_write_deletes_the_chunks_of_the_old_value(
     values: LargeValues, kv: kvclient.Client, write: Callable[..., Steps[Any]], new: bytes

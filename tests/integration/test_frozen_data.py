@@ -22,6 +22,8 @@ from tests.support import harness
 from tests.support.cluster import create_cluster
 from tests.support.restored import kvnode, restore
 
+pytestmark = pytest.mark.any_transport
+
 SUPPORTED = range(cluster_version.MIN_SUPPORTED, cluster_version.MAX_SUPPORTED + 1)
 ALL = sorted({*SUPPORTED, *(int(path.parent.name) for path in FROZEN.glob("*/FORMAT"))})
 
@@ -93,13 +95,14 @@ def files_of(directory: Path) -> dict[Path, tuple[bytes, int]]:
 def test_older_data_directory_is_refused_untouched(version: int, tmp_path: Path) -> None:
     node = cluster_on_frozen_data(version, tmp_path).node("n1")
     before = files_of(node.data_path)
+    settings = ["--config", node.config_path, "--node.data_dir", node.data_path]
     for command in (
-        ["run"],
-        ["force-new-cluster"],
-        ["salvage", tmp_path / "salvaged.kvb"],
-        ["restore", FROZEN / str(version) / "backup.kvb", "--cluster.id", "restored"],
+        ["run", *settings],
+        ["force-new-cluster", *settings],
+        ["salvage", node.data_path],
+        ["restore", FROZEN / str(version) / "backup.kvb", *settings, "--cluster.id", "restored"],
     ):
-        done = kvnode(*command, "--config", node.config_path, "--node.data_dir", node.data_path, exit_code=65)
+        done = kvnode(*command, exit_code=65)
         output = (done.stdout + done.stderr).decode()
         assert f"has data format {version}, from an earlier release" in output
         assert "run kvctl backup there, and kvnode restore here" in output

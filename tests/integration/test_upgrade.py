@@ -1,4 +1,4 @@
-"""Tests clusters whose nodes run different builds: rolling upgrades, rollbacks, and builds that must not mix."""
+"""Tests clusters whose nodes run different builds: upgrades, rollbacks, and builds that must not mix."""
 
 from __future__ import annotations
 
@@ -18,6 +18,8 @@ from tests.frozen.write_data import ALL_KEYS, etcd
 from tests.integration.test_members import kvctl
 from tests.support import builds, harness
 from tests.support.cluster import STABLE_LEADERS, create_cluster, start_cluster
+
+pytestmark = pytest.mark.any_transport
 
 SETTINGS = {**STABLE_LEADERS, **harness.SMALL_STORAGE, **harness.EARLY_SNAPSHOTS}
 ACCOUNTS = [f"account/{number}" for number in range(6)]
@@ -157,22 +159,23 @@ def test_member_with_a_changed_rule_gets_no_entry() -> None:
         (cluster.node("n3").data_path / "FORMAT").unlink()
         _start(cluster, "n3", builds.CHANGED_RULE)
         for name in cluster.names:
-            harness.until(lambda name=name: "run different builds" in _log_of(cluster, name), "a refusal")  # type: ignore[misc]
+            harness.json_lines(cluster.node(name).log_path, "run different builds")
         kv.put("key", "another value")
         shard = harness.statuses(cluster)["n3"].shards[shard_of(b"key", cluster.shards)]
         assert shard.last_index < written.revision
 
 
-@pytest.mark.parametrize("odd_node", ["n1", "n3"], ids=["first node", "other node"])
+@pytest.mark.parametrize("odd_node", ["n1", "n2"], ids=["first node", "other node"])
 def test_release_0_1_cannot_bootstrap_with_this_build(odd_node: str, tmp_path: Path) -> None:
     old = builds.build_of(builds.RELEASE_0_1, tmp_path / "release")
-    cluster = create_cluster(tmp_path / "cluster", 3, 2, None)
+    cluster = create_cluster(tmp_path / "cluster", 2, 2, None)
     try:
         for name in cluster.names:
-            _start(cluster, name, old if name == odd_node else builds.THIS_BUILD)
+            with pytest.raises(PlaygroundError, match="is running but not ready"):
+                _start(cluster, name, old if name == odd_node else builds.THIS_BUILD)
         refusal = f"there is no rolling upgrade from the release that {odd_node} runs"
         for name in cluster.names:
-            harness.until(lambda name=name: refusal in _log_of(cluster, name), "a refusal")  # type: ignore[misc]
+            harness.json_lines(cluster.node(name).log_path, refusal)
         assert not any("bootstrapping the cluster" in _log_of(cluster, name) for name in cluster.names)
     finally:
         cluster.down()

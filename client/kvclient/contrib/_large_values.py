@@ -212,17 +212,6 @@ class LargeValues:
             yield from self.release([key])
         return is_written
 
-    def update(self, key: bytes, change: Callable[[bytes | None], bytes]) -> Steps[None]:
-        """Atomically replace a value with `change(value)`, which may be called several times.
-
-        None stands for a missing key. The new value does not expire.
-        """
-        stored: kvclient.Value | None = None  # Most keys are new, so the first attempt does not read.
-        value = change(None)
-        while not (yield from self.replace(key, stored, value)):
-            stored = yield self.kv.get(key)
-            value = change((yield from self.read(stored)))
-
     def put_many(self, items: Mapping[bytes, bytes], ttl: float | None = None) -> Steps[None]:
         """Write several keys independently. The small values are sent in batches."""
         small = {key: value for key, value in items.items() if _is_small(value)}

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import builtins
 import json
+import re
 import secrets
 from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Any, NamedTuple
@@ -47,6 +48,8 @@ _CHECKPOINTS = "langgraph/checkpoints/"
 _WRITES = "langgraph/writes/"
 _RECORD = b"="
 """The first byte of a record, which identifies its format."""
+_MANIFEST_OF_0_1 = re.compile(rb"\*([!-~]+/) (\d+)")
+"""Release 0.1 stored the prefix and the number of a large record's chunks in this form."""
 
 _Serialized = tuple[str, bytes]
 """The name of a format and the data, as LangGraph's serializers return them."""
@@ -264,7 +267,7 @@ class KvnodeSaver(BaseCheckpointSaver[Any]):
         self, kv: AnyClient, stored: Stored | None, filter: dict[str, Any] | None
     ) -> Steps[CheckpointTuple | None]:
         """Decode a checkpoint and read its writes. Return None if it is missing or fails the filter."""
-        if stored is None or (record := (yield from read(kv, stored))) is None:
+        if stored is None or (record := (yield from _read_record(kv, stored))) is None:
             return None
         (*identifiers, parent_id), (checkpoint, serialized_metadata) = _unpack(stored.key, record)
         metadata = self.serde.loads_typed(serialized_metadata)
@@ -273,7 +276,7 @@ class KvnodeSaver(BaseCheckpointSaver[Any]):
         address = _Address(*identifiers)
         writes: builtins.list[_Write] = []
         for item in (yield from scan(kv, prefix=address.writes_prefix())):
-            writes += _unpack_writes(item.key, (yield from read(kv, item)))
+            writes += _unpack_writes(item.key, (yield from _read_record(kv, item)))
         # Keys sort by task id, which is a hash. A DeltaChannel replays the writes in the order given here.
         writes.sort()
         return CheckpointTuple(
@@ -323,7 +326,11 @@ class KvnodeSaver(BaseCheckpointSaver[Any]):
                 [write[:-1] for write in merged.values()], [write.value for write in merged.values()]
             )
 
-        yield from _values(kv, address.thread_id).update(key, merge)
+        stored: Stored | None = None  # Most keys are new, so the first attempt does not read.
+        record = merge(None)
+        while not (yield from _values(kv, address.thread_id).replace(key, stored, record)):
+            stored = yield kv.get(key)
+            record = merge((yield from _read_record(kv, stored)))
 
 
 def _thread_prefix(kind: str, thread_id: str) -> str:
@@ -332,6 +339,21 @@ def _thread_prefix(kind: str, thread_id: str) -> str:
 
 def _values(kv: AnyClient, thread_id: str) -> LargeValues:
     return LargeValues(kv, b"langgraph/", group=_thread_prefix("", thread_id).encode())
+
+
+def _read_record(kv: AnyClient, stored: Stored | None) -> Steps[bytes | None]:
+    """Return the whole record of a key that was just read, or None if the key does not exist any more."""
+    record = yield from read(kv, stored)
+    if stored is None or record is None or not (manifest := _MANIFEST_OF_0_1.fullmatch(record)):
+        return record
+    chunks = [_RECORD]
+    for number in range(int(manifest[2])):
+        if (chunk := (yield kv.get(b"%s%d" % (manifest[1], number)))) is None:
+            if (yield kv.get(stored.key)) is None:  # The thread is being deleted.
+                return None
+            return record  # Decoding reports the key.
+        chunks.append(chunk.value)
+    return b"".join(chunks)
 
 
 def _list_keys(
@@ -363,6 +385,10 @@ def _delete_thread(kv: AnyClient, thread_id: str) -> Steps[None]:
     # The chunks go last, because only those that no manifest names are deleted.
     for kind in (_CHECKPOINTS, _WRITES):
         yield kv.delete_prefix(_thread_prefix(kind, thread_id))
+    # The names of the chunks from release 0.1 sort before the brace with which all later ones begin.
+    chunks = _thread_prefix("langgraph/chunks/", thread_id)
+    if of_0_1 := (yield from scan(kv, prefix=chunks, end=chunks + "{", keys_only=True)):
+        yield kv.delete_many([item.key for item in of_0_1])
     yield from _values(kv, thread_id).delete_group()
 
 
