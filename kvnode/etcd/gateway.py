@@ -22,10 +22,10 @@ from kvnode.etcd import gateway_json
 from kvnode.etcd.calls import embed
 from kvnode.etcd.cluster import VERSION
 from kvnode.etcd.errors import etcd_status
-from kvnode.etcd.gateway_http import PLAIN_TEXT, Headers, HttpConnection, ProtocolViolation, Request
 from kvnode.etcd.services import AUTHENTICATE, METHODS, EtcdMethod
 from kvnode.etcd.session import Backend, Session
 from kvnode.grpc_status import CODES
+from kvnode.runtime.http_server import PLAIN_TEXT, Headers, HttpConnection, ProtocolViolation, Request
 from kvnode.shard.keyspace.history import ACTIVE
 from kvnode.shard.keyspace.kinds import is_logged
 from kvnode.types import Seconds

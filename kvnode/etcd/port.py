@@ -25,9 +25,9 @@ from kvnode.errors import KvnodeError
 from kvnode.etcd import calls
 from kvnode.etcd.errors import grpc_ending
 from kvnode.etcd.gateway import Gateway
-from kvnode.etcd.gateway_http import HttpServer
 from kvnode.etcd.services import AUTHENTICATE, METHODS, EtcdMethod
 from kvnode.etcd.session import Backend, Session
+from kvnode.runtime.http_server import HttpServer
 from kvnode.startup_errors import cannot_listen
 from kvnode.types import Seconds
 

@@ -15,17 +15,18 @@ from __future__ import annotations
 import asyncio
 import html
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from concurrent.futures import Future
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-import h11
 import structlog
 from prometheus_client import make_wsgi_app
 
 from kvcommon.addresses import as_target
 from kvnode.limits import METRICS_CONNECTIONS_MAX as CONNECTIONS_MAX
 from kvnode.metrics.registry import Exposition, Metrics
+from kvnode.runtime.http_server import PLAIN_TEXT, Headers, HttpConnection, Request, SingleRequestServer
 from kvnode.startup_errors import cannot_listen
 from kvnode.types import Seconds
 from kvwire.core import addresses
@@ -41,26 +42,14 @@ STOP_MAX: Seconds = 0.3
 """The longest time that `stop` waits for the thread. A daemon thread cannot keep the process alive."""
 LOOP_WAIT_MAX: Seconds = 2.0
 """The longest time that a scrape waits for the event loop. Prometheus's default timeout is 10 seconds."""
-REQUEST_SIZE_BYTES_MAX = 16 * 1024
-TEXT = "text/plain; charset=utf-8"
 T = TypeVar("T")
 
 
-class Request(NamedTuple):
-    """The parts of an HTTP request that the server uses."""
-
-    method: str
-    path: str
-    query: str
-    headers: Mapping[str, str]
-    """The header values, by lower-case name."""
-
-
 class Response(NamedTuple):
-    """An HTTP response. `status` holds the code and the reason phrase, such as "200 OK"."""
+    """An HTTP response."""
 
-    status: str
-    headers: list[tuple[str, str]]
+    status: int
+    headers: Headers
     body: bytes
 
 
@@ -90,7 +79,6 @@ class MetricsServer:
         self._name = name
         self._exposition = Exposition()
         self._app = make_wsgi_app(self._exposition.registry)
-        self._connections = 0
         self._scrapes = 0
         self._loop: asyncio.AbstractEventLoop
         self._stopping = asyncio.Event()
@@ -126,67 +114,48 @@ class MetricsServer:
             logger.exception("the metrics server has crashed; restart the node to serve /metrics again")
 
     async def _serve(self) -> None:
-        listeners = [Listener(self._loop, sock, self._connect) for sock in self._sockets]
+        http = SingleRequestServer(self._loop, self._on_request, CONNECTIONS_MAX, CONNECTION_TIME_MAX)
+        connect = partial(http.connect, "a client of the metrics port", {})
+        listeners = [Listener(self._loop, sock, connect) for sock in self._sockets]
         await self._stopping.wait()
         for listener in listeners:
             listener.close()
+        for connection in list(http.connections):
+            connection.abort("the node is stopping")
+        await http.stop(0)
 
-    def _connect(self) -> asyncio.StreamReaderProtocol:
-        reader = asyncio.StreamReader(REQUEST_SIZE_BYTES_MAX, self._loop)
-        return asyncio.StreamReaderProtocol(reader, self._on_connection, self._loop)
+    async def _on_request(self, connection: HttpConnection, request: Request) -> None:
+        await connection.respond(*await self._respond(request))
 
-    async def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if self._connections >= CONNECTIONS_MAX:
-            writer.transport.abort()
-            return
-        self._connections += 1
-        try:
-            async with asyncio.timeout(CONNECTION_TIME_MAX):
-                request = parse(await reader.readuntil(b"\r\n\r\n"))
-                response = await self._respond(request)
-                writer.write(encode(response, is_head=request is not None and request.method == "HEAD"))
-                await writer.drain()
-                writer.close()
-                await writer.wait_closed()
-        except (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
-            pass  # The client was too slow, sent too much or disconnected, so it gets no response.
-        finally:
-            self._connections -= 1
-            writer.transport.abort()
-
-    async def _respond(self, request: Request | None) -> Response:
-        if request is None:
-            return text_response("400 Bad Request", "malformed HTTP/1.x request, or no Host header")
+    async def _respond(self, request: Request) -> Response:
         if request.method not in ("GET", "HEAD"):
-            return text_response(
-                "405 Method Not Allowed", "only GET and HEAD are allowed", ("Allow", "GET, HEAD")
-            )
+            return text_response(405, "only GET and HEAD are allowed", ("Allow", "GET, HEAD"))
         if request.path == "/":
-            return Response("200 OK", [("Content-Type", "text/html; charset=utf-8")], index_page(self._name))
+            return Response(200, [("Content-Type", "text/html; charset=utf-8")], index_page(self._name))
         if request.path not in ("/metrics", "/livez", "/readyz"):
-            return text_response("404 Not Found", "not found; the metrics are at /metrics")
+            return text_response(404, "not found; the metrics are at /metrics")
         node = self.node
         if isinstance(node, str):  # A replay of the WAL blocks the node's event loop, which is no failure.
-            return text_response("200 OK" if request.path == "/livez" else "503 Service Unavailable", node)
+            return text_response(200 if request.path == "/livez" else 503, node)
         try:
             if request.path == "/metrics":
                 return await self._scrape(request, node.metrics)
             problem = await self._on_node_loop(
                 node.why_not_ready if request.path == "/readyz" else lambda: ""
             )
-            return text_response("503 Service Unavailable" if problem else "200 OK", problem or "ok")
+            return text_response(503 if problem else 200, problem or "ok")
         except TimeoutError:
             message = f"the node's event loop has not responded within {LOOP_WAIT_MAX:.0f} s"
-            return text_response("503 Service Unavailable", message)
+            return text_response(503, message)
         except Exception as error:
             logger.exception("failed to collect metrics", path=request.path)
             message = f"failed to collect metrics: {error!r}; see the node's log"
-            return text_response("500 Internal Server Error", message)
+            return text_response(500, message)
 
     async def _scrape(self, request: Request, metrics: Metrics) -> Response:
         if self._scrapes >= SCRAPES_MAX:
             message = f"{SCRAPES_MAX} scrapes are in progress already; try again later"
-            return text_response("503 Service Unavailable", message)
+            return text_response(503, message)
         self._scrapes += 1
         try:
             readings = await self._on_node_loop(metrics.read)
@@ -194,18 +163,19 @@ class MetricsServer:
             self._scrapes -= 1
         # There is no await below, so concurrent scrapes cannot overwrite each other's samples.
         self._exposition.samples = readings
+        headers = dict(request.headers)
         sent: list[Any] = []
         body = self._app(
             {
                 "REQUEST_METHOD": "GET",
                 "PATH_INFO": "/metrics",
                 "QUERY_STRING": request.query,
-                "HTTP_ACCEPT": request.headers.get("accept", ""),
-                "HTTP_ACCEPT_ENCODING": request.headers.get("accept-encoding", ""),
+                "HTTP_ACCEPT": headers.get("accept", ""),
+                "HTTP_ACCEPT_ENCODING": headers.get("accept-encoding", ""),
             },
-            lambda status, headers: sent.extend((status, headers)),
+            lambda *head: sent.extend(head),
         )
-        return Response(sent[0], sent[1], b"".join(body))
+        return Response(int(sent[0].split()[0]), sent[1], b"".join(body))
 
     async def _on_node_loop(self, read: Callable[[], T]) -> T:
         """Call `read` on the node's event loop. Raise `TimeoutError` after `LOOP_WAIT_MAX`."""
@@ -223,31 +193,9 @@ def _complete(future: Future[T], read: Callable[[], T]) -> None:
         future.set_exception(error)
 
 
-def parse(head: bytes) -> Request | None:
-    """Parse a request line and its headers. Return None if they are not valid HTTP/1.x."""
-    connection = h11.Connection(h11.SERVER)
-    connection.receive_data(head)
-    try:
-        event = connection.next_event()
-    except h11.RemoteProtocolError:
-        return None
-    if not isinstance(event, h11.Request) or not event.http_version.startswith(b"1."):
-        return None
-    path, _, query = event.target.decode("latin-1").partition("?")
-    headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in event.headers}
-    return Request(event.method.decode("latin-1"), path, query, headers)
-
-
-def encode(response: Response, is_head: bool = False) -> bytes:
-    """Serialize a response with `Connection: close`. A response to HEAD has no body."""
-    headers = [*response.headers, ("Content-Length", str(len(response.body))), ("Connection", "close")]
-    lines = [f"HTTP/1.1 {response.status}", *(f"{name}: {value}" for name, value in headers), "", ""]
-    return "\r\n".join(lines).encode("latin-1") + (b"" if is_head else response.body)
-
-
-def text_response(status: str, message: str, *headers: tuple[str, str]) -> Response:
+def text_response(status: int, message: str, *headers: tuple[str, str]) -> Response:
     """Return a one-line text response."""
-    return Response(status, [("Content-Type", TEXT), *headers], f"{message}\n".encode())
+    return Response(status, [*PLAIN_TEXT, *headers], f"{message}\n".encode())
 
 
 def index_page(name: str) -> bytes:

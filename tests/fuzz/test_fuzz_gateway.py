@@ -20,7 +20,8 @@ from hypothesis import strategies as st
 
 from kvapi.v1 import etcd_pb2
 from kvnode.errors import KeyspaceError, Unauthenticated
-from kvnode.etcd import gateway, gateway_http, gateway_json
+from kvnode.etcd import gateway, gateway_json
+from kvnode.runtime import http_server
 from tests.support.http_client import Client
 from tests.support.hypothesis_profile import fuzz
 from tests.support.virtual_time import in_virtual_time
@@ -61,14 +62,14 @@ def echoing() -> Iterator[None]:
         yield
 
 
-def new_server() -> gateway_http.HttpServer:
+def new_server() -> http_server.HttpServer:
     def authenticate(connection: Any, metadata: Any, peer: str) -> None:
         if ("authorization", "Bearer good") not in metadata:
             raise Unauthenticated("the token is unknown")
 
     authorizer = SimpleNamespace(authenticate=authenticate, audit_denial=lambda error, peer: error)
     backend: Any = SimpleNamespace(authorizer=authorizer)
-    return gateway_http.HttpServer(asyncio.get_running_loop(), gateway.Gateway(backend).serve)
+    return http_server.HttpServer(asyncio.get_running_loop(), gateway.Gateway(backend).serve)
 
 
 def post(body: bytes, path: str = "kv/put", token: str = "good", size: int = 0) -> bytes:
@@ -123,14 +124,14 @@ def test_a_corrupt_conversation_ends_without_an_internal_error(edits: list[tuple
     async def converse() -> None:
         server = new_server()
         client = Client(server, bytes(data))
-        await asyncio.sleep(2 * gateway_http.IDLE_TIMEOUT)
+        await asyncio.sleep(2 * http_server.IDLE_TIMEOUT)
         assert edits or client.received.count(b"HTTP/1.1 200") == 4
         assert client.is_closed or b"/v3/watch" in data  # An open stream has no time limit.
         client.connection.connection_lost(None)
         await server.stop(0)
         assert (server.connections, server.buffered_bytes) == ({}, 0)
 
-    with mock.patch.object(gateway_http.logger, "exception") as internal_error:
+    with mock.patch.object(http_server.logger, "exception") as internal_error:
         converse()
     internal_error.assert_not_called()
 
@@ -151,6 +152,7 @@ def test_a_corrupt_conversation_ends_without_an_internal_error(edits: list[tuple
         (post(b'{"compare":[{"target":"mod"}]}', "kv/txn"), 400, "unknown value"),
         (post(PUT).replace(b"Host", b"Origin: x\r\nHost"), 403, "permission denied"),
         (post(PUT).replace(b"Host", b"Transfer-Encoding: chunked\r\nHost"), 400, "both"),
+        (b"GET /version HTTP/2.0\r\n\r\n", 400, "malformed"),
         (b"GET / HTTP/1.1\r\nA: " + b"a" * 40_000, 431, "too large"),
     ],
     ids=lambda value: "" if isinstance(value, bytes) else str(value),
@@ -188,7 +190,7 @@ async def test_slow_and_idle_clients_are_disconnected_but_a_quiet_stream_is_not(
 @in_virtual_time
 async def test_the_connection_limit_closes_unauthenticated_connections_and_then_idle_ones() -> None:
     server = new_server()
-    with mock.patch.object(gateway_http, "CONNECTIONS_MAX", 2):
+    with mock.patch.object(http_server, "CONNECTIONS_MAX", 2):
         clients = []
         closed = []
         for data in (post(PUT), b"GET", *[chunked("watch", b"{}")] * 3):
@@ -202,7 +204,7 @@ async def test_the_connection_limit_closes_unauthenticated_connections_and_then_
 @in_virtual_time
 async def test_the_memory_quota_closes_the_largest_connection() -> None:
     server = new_server()
-    with mock.patch.object(gateway_http, "BUFFERED_BYTES_MAX", 10_000):
+    with mock.patch.object(http_server, "BUFFERED_BYTES_MAX", 10_000):
         clients = []
         for size in (2_000, 6_000, 3_000):
             clients.append(Client(server, post(b'{"key":"' + b"a" * size, size=9_000)))

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from kvnode.etcd import gateway_http
+from kvnode.runtime import http_server
 
 
 class Client(asyncio.Transport):
     """The server's transport to a client that has sent `data`."""
 
-    def __init__(self, server: gateway_http.HttpServer, data: bytes) -> None:
+    def __init__(self, server: http_server.HttpServer, data: bytes) -> None:
         super().__init__()
         self.received = b""
         self.is_closed = False

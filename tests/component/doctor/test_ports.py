@@ -27,7 +27,7 @@ from kvnode.doctor.ports import (
 )
 from kvnode.doctor.probe import ProbeFailure, ProbeResult
 from kvnode.doctor.target import Target
-from kvnode.metrics.server import encode, index_page, text_response
+from kvnode.metrics.server import index_page
 from kvwire.core import addresses
 from tests.support.doctor_targets import make_target
 
@@ -142,7 +142,7 @@ async def test_metrics_port_passes_only_if_it_serves_this_nodes_metrics(tmp_path
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         # The suffix marks a member whose disk was replaced.
-        writer.write(encode(text_response("200 OK", "")._replace(body=index_page("n1~2"))))
+        writer.write(b"HTTP/1.1 200 OK\r\n\r\n" + index_page("n1~2"))
         writer.close()
 
     server = await asyncio.start_server(serve, "127.0.0.1", 0)

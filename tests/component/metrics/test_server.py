@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import gzip
+import socket
+import struct
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
@@ -13,7 +15,7 @@ import pytest
 from kvnode.metrics import definitions as families
 from kvnode.metrics import server
 from kvnode.metrics.collectors import Sample
-from kvnode.metrics.server import SCRAPES_MAX, MetricsServer, RunningNode, parse
+from kvnode.metrics.server import SCRAPES_MAX, MetricsServer, RunningNode
 
 METRICS = b"GET /metrics HTTP/1.1\r\nHost: h\r\n\r\n"
 
@@ -70,10 +72,14 @@ class Endpoint:
         self.server.node = RunningNode(metrics, lambda: self.problem)
         self.address = ""
 
+    async def connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Open a connection to the server."""
+        host, _, port = self.address.rpartition(":")
+        return await asyncio.open_connection(host, int(port))
+
     async def send(self, request: bytes = METRICS) -> bytes:
         """Send `request` and return the whole response, or b"" if the connection is reset."""
-        host, _, port = self.address.rpartition(":")
-        reader, writer = await asyncio.open_connection(host, int(port))
+        reader, writer = await self.connect()
         try:
             writer.write(request)
             return await reader.read()
@@ -185,6 +191,7 @@ async def test_name_parameter_filters_metrics() -> None:
         (b"GET /metrics\r\n\r\n", 400, b"malformed HTTP"),
         (b"\x16\x03\x01\r\n\r\n", 400, b"malformed HTTP"),
         (b"GET /metrics HTTP/2.0\r\n\r\n", 400, b"malformed HTTP"),
+        pytest.param(b"x" * 100_000, 431, b"too large", id="oversized"),
     ],
 )
 async def test_other_requests_do_not_read_metrics(request_: bytes, status: int, fragment: bytes) -> None:
@@ -242,8 +249,7 @@ async def test_connections_over_the_limit_are_closed(
     """Idle clients cannot exhaust memory, and their slots are reused after they disconnect."""
     monkeypatch.setattr(server, "CONNECTIONS_MAX", 2)
     async with running_endpoint() as endpoint:
-        host, _, port = endpoint.address.rpartition(":")
-        idle = [await asyncio.open_connection(host, int(port)) for _ in range(2)]
+        idle = [await endpoint.connect() for _ in range(2)]
         assert await endpoint.send() == b""
         for _, writer in idle:
             writer.write(b"GET / HTTP/1.1\r\nHost: h\r\n\r\n")
@@ -256,8 +262,8 @@ async def test_connections_over_the_limit_are_closed(
         assert split_response(response)[0] == 200
 
 
-@pytest.mark.parametrize("sent", [b"", b"GET /met", b"x" * 100_000])
-async def test_incomplete_or_oversized_request_is_closed_without_response(
+@pytest.mark.parametrize("sent", [b"", b"GET /met"])
+async def test_incomplete_request_is_closed_without_response(
     sent: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "CONNECTION_TIME_MAX", 0.05)
@@ -289,8 +295,49 @@ async def test_stop_closes_listener_and_scrapes_in_flight() -> None:
     await endpoint.server.stop()
 
 
-def test_parse_splits_path_query_and_headers() -> None:
-    request = parse(b"GET /metrics?a=b%20c HTTP/1.1\r\nACCEPT:  x, y \r\nHost: h:1\r\n\r\n")
-    assert request is not None
-    assert (request.path, request.query) == ("/metrics", "a=b%20c")
-    assert request.headers["accept"] == "x, y"
+async def test_client_that_half_closes_gets_its_response() -> None:
+    async with running_endpoint(responsive=False) as endpoint:
+        reader, writer = await endpoint.connect()
+        writer.write(METRICS)
+        writer.write_eof()
+        while not endpoint.loop.waiting:
+            await asyncio.sleep(0)
+        assert (await probe(endpoint, "/"))[0] == 200  # The server has now seen the half-close.
+        endpoint.loop.run()
+        assert split_response(await reader.read())[0] == 200
+        writer.close()
+
+
+@pytest.mark.parametrize("sent", [b"", b"GET /met"])
+async def test_client_that_half_closes_before_its_request_is_complete_is_disconnected(
+    sent: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "CONNECTION_TIME_MAX", 3_600)
+    monkeypatch.setattr("kvnode.runtime.http_server.HEAD_TIMEOUT", 3_600)
+    async with running_endpoint() as endpoint:
+        reader, writer = await endpoint.connect()
+        writer.write(sent)
+        writer.write_eof()
+        assert await asyncio.wait_for(reader.read(), 60) == b""
+        writer.close()
+
+
+async def test_request_keeps_its_place_after_a_reset_so_that_a_stuck_loop_gets_no_further_work(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(server, "CONNECTIONS_MAX", 1)
+    monkeypatch.setattr(server, "CONNECTION_TIME_MAX", 3_600)
+    index = METRICS.replace(b"/metrics", b"/")
+    async with running_endpoint(responsive=False) as endpoint:
+        _, writer = await endpoint.connect()
+        writer.write(METRICS)
+        while not endpoint.loop.waiting:
+            await asyncio.sleep(0)
+        no_linger = struct.pack("ii", 1, 0)
+        writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, no_linger)
+        writer.close()
+        await writer.wait_closed()
+        assert [await endpoint.send(index) for _ in range(3)] == [b""] * 3
+        endpoint.loop.run()
+        while not await endpoint.send(index):  # The server thread frees the place asynchronously.
+            pass

@@ -16,9 +16,9 @@ from kvnode.api.methods import KEYSPACE_METHODS
 from kvnode.errors import KvnodeError
 from kvnode.etcd.errors import grpc_ending
 from kvnode.etcd.gateway import Gateway
-from kvnode.etcd.gateway_http import HttpServer
 from kvnode.etcd.services import METHODS
 from kvnode.etcd.session import REQUIRE_LEADER, Session
+from kvnode.runtime.http_server import HttpServer
 from kvnode.security.audit import Audit
 from kvnode.security.authenticator import Authenticator
 from kvnode.server import build_etcd_backend

@@ -1,4 +1,4 @@
-"""The HTTP/1.1 connections of the JSON gateway, with their limits on memory and time.
+"""The HTTP/1.1 server of etcd's JSON gateway and of the metrics port, with its limits on memory and time.
 
 One task serves each connection, and is cancelled when the client disconnects. A client that exceeds a time
 limit loses its connection, and so does the one that uses the most memory when the port's quota is exceeded.
@@ -58,6 +58,9 @@ class Request(NamedTuple):
     headers: Headers
 
 
+Handler = Callable[["HttpConnection", Request], Awaitable[None]]
+
+
 class ProtocolViolation(Exception):
     """The client has sent something that is not HTTP/1.1."""
 
@@ -69,9 +72,9 @@ class ProtocolViolation(Exception):
 class HttpServer:
     """The HTTP/1.1 connections of one port. `serve` must send one response to each request."""
 
-    def __init__(
-        self, loop: asyncio.AbstractEventLoop, serve: Callable[[HttpConnection, Request], Awaitable[None]]
-    ) -> None:
+    malformed_message = "this port serves gRPC and HTTP/1.1, but the request is malformed or too large"
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, serve: Handler) -> None:
         self.loop = loop
         self.serve = serve
         self.tasks = BackgroundTasks(loop)
@@ -162,6 +165,7 @@ class HttpConnection(asyncio.Protocol):
         self._is_head_request = False
         self._is_last_request = False
         self._discards_input = False
+        self._has_input_ended = False
 
     # ---- `asyncio.Protocol` --------------------------------------------------------------------------------
 
@@ -186,11 +190,12 @@ class HttpConnection(asyncio.Protocol):
         """Cancel the request in flight. A half-close also leads here, as in etcd."""
         self._release()
 
-    def eof_received(self) -> None:
+    def eof_received(self) -> bool:
         """Cancel the request in flight, without waiting until the client has read the pending output."""
         if self._task is not None:
             self._task.cancel()
         self._close_timer.start(LINGER, "the client to read the rest")
+        return False
 
     def pause_writing(self) -> None:
         """Make the task wait before its next write."""
@@ -327,6 +332,8 @@ class HttpConnection(asyncio.Protocol):
         head = await self._next_event()
         self.read_timer.stop()
         self._is_head_request = head.method == b"HEAD"
+        if not head.http_version.startswith(b"1."):
+            raise ProtocolViolation(400, self._server.malformed_message)
         if len(head.headers) > HEADER_FIELDS_MAX:
             raise ProtocolViolation(431, f"the request has more than {HEADER_FIELDS_MAX} headers")
         headers = [(name.decode(), value.decode("latin-1")) for name, value in head.headers]
@@ -360,9 +367,7 @@ class HttpConnection(asyncio.Protocol):
             except (h11.RemoteProtocolError, ValueError) as error:
                 # The library's message may quote a header, and therefore a token.
                 status = getattr(error, "error_status_hint", 400)
-                raise ProtocolViolation(
-                    status, "this port serves gRPC and HTTP/1.1, but the request is malformed or too large"
-                ) from None
+                raise ProtocolViolation(status, self._server.malformed_message) from None
             if event is not h11.NEED_DATA:
                 return event
             await self._wait_for_input()
@@ -372,6 +377,8 @@ class HttpConnection(asyncio.Protocol):
 
     async def _wait_for_input(self) -> None:
         while not self._unread:
+            if self._has_input_ended:
+                self.abort("the client has not completed a request")
             self._transport.resume_reading()
             self._readable.clear()
             await self._readable.wait()
@@ -424,6 +431,62 @@ class HttpConnection(asyncio.Protocol):
             self._written_bytes += len(data)
             self._transport.write(data)
             self._charge()
+
+
+class SingleRequestServer(HttpServer):
+    """A server without keep-alive, for a port on which no client is authenticated.
+
+    A request keeps its connection's place until the handler returns, even if the client disconnects, and a
+    full server refuses new connections. `connections_max` therefore also limits the work that clients start.
+    """
+
+    malformed_message = "malformed HTTP/1.x request, too large a request, or no Host header"
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, serve: Handler, connections_max: int, duration_max: Seconds
+    ) -> None:
+        """Create a server that closes each connection after `duration_max`, whatever its state."""
+        super().__init__(loop, serve)
+        self._connections_max = connections_max
+        self._duration_max = duration_max
+
+    def connect(self, peer: str, auth_context: AuthContext) -> HttpConnection:
+        """Return the protocol for a new connection."""
+        return _SingleRequestConnection(self, peer, self._duration_max)
+
+    def admit(self, connection: HttpConnection) -> bool:
+        """Register a connection, and return False if there is no room for it."""
+        return len(self.connections) < self._connections_max and super().admit(connection)
+
+
+class _SingleRequestConnection(HttpConnection):
+    def __init__(self, server: HttpServer, peer: str, duration_max: Seconds) -> None:
+        super().__init__(server, peer, {})
+        self._is_last_request = True
+        self._duration_max = duration_max
+        self._duration_timer = Timer(server.loop, self.abort)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._duration_timer.start(self._duration_max, "the end of the connection")
+        super().connection_made(transport)
+
+    def eof_received(self) -> bool:
+        self._end_input(self._transport.close)
+        return True  # A client that half-closes the connection still gets its response.
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._writable.set()
+        self._end_input(self._release)
+
+    def _end_input(self, after_request: Callable[[], None]) -> None:
+        self._has_input_ended = True
+        self._readable.set()
+        if self._task is not None:
+            self._task.add_done_callback(lambda _: after_request())
+
+    def _release(self) -> None:
+        self._duration_timer.stop()
+        super()._release()
 
 
 def _data(body: bytes | bytearray) -> h11.Data:
