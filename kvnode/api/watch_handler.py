@@ -48,12 +48,12 @@ async def serve_watches(
 
     # A `finally` block would not run if the call is cancelled while the generator is suspended at `yield`.
     call.add_done_callback(end)
-    while responses := await stream.responses():
+    while responses := await stream.output.responses():
         responses.reverse()
         while responses:  # The stream must not keep a response that it has sent.
             yield responses.pop()
-    if stream.error is not None:
-        await abort(call, stream.error)
+    if stream.output.error is not None:
+        await abort(call, stream.output.error)
 
 
 async def _listen(

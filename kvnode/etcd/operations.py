@@ -25,6 +25,7 @@ from kvnode.routing.planner import Read, WaitForWriter
 from kvnode.routing.reads import ShardRead
 from kvnode.routing.retries import Retries
 from kvnode.routing.writes import StrongWrite, reused_request_id
+from kvnode.runtime.next_iteration import NextIteration
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.apply_result import Unfinished
 from kvnode.shard.client_sessions import TxnResult
@@ -442,10 +443,9 @@ class LargeReads:
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
+        self._next_slice = NextIteration(loop, self._serve_next)
         self._queue: deque[ReadKeys] = deque()
         self._held: dict[ReadKeys, None] = {}
-        self._is_scheduled = False
         self._was_largest_served = False
 
     def add(self, read: ReadKeys) -> None:
@@ -465,12 +465,10 @@ class LargeReads:
             self._schedule()
 
     def _schedule(self) -> None:
-        if self._queue and not self._is_scheduled:
-            self._is_scheduled = True
-            self._loop.call_soon(self._serve_next)
+        if self._queue:
+            self._next_slice.schedule()
 
     def _serve_next(self) -> None:
-        self._is_scheduled = False
         queue = self._queue
         read = queue[0]
         reads = [*queue, *self._held]

@@ -10,9 +10,7 @@ progress request leaves only when every watch of the stream is complete up to it
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
 from collections.abc import AsyncIterator, Iterator
-from functools import partial
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -47,13 +45,11 @@ from kvnode.etcd.remote_watcher import RemoteWatcher
 from kvnode.etcd.session import Session
 from kvnode.etcd.watcher import Changes, KeyspaceWatcher, filter_of
 from kvnode.grpc_status import CODES
-from kvnode.runtime.response_memory import StreamClaim
-from kvnode.runtime.waiters import resolve
 from kvnode.shard.keyspace.history import ACTIVE, Keyspace, state_error
 from kvnode.shard.keyspace.requests import NO_END
 from kvnode.types import Seconds
 from kvnode.watch.event_batch import RESPONSE_US, VISIT_US, Budget
-from kvnode.watch.stream import ROUND_SIZE_BYTES_MAX
+from kvnode.watch.output import ROUND_SIZE_BYTES_MAX, StreamOutput
 
 NO_WATCH: Final = -1
 """The watch id of a refused watch, and of the answer to a progress request."""
@@ -76,12 +72,12 @@ async def watch(session: Session, requests: AsyncIterator[bytes]) -> AsyncIterat
     stream = WatchStream(session, call)
     listener = backend.loop.create_task(stream.listen(requests), name="requests of etcd watches")
     try:
-        backend.watches.add_stream(stream)
+        backend.watches.add_stream(stream.output)
         while True:
             with call:
-                responses = await stream.responses()
+                responses = await stream.output.responses()
             if not responses:
-                raise stream.error or NoLeader("the stream was closed")
+                raise stream.output.error or NoLeader("the stream was closed")
             responses.reverse()
             while responses:  # The stream must not keep a response that it has sent.
                 call.check_if_outdated()
@@ -90,7 +86,7 @@ async def watch(session: Session, requests: AsyncIterator[bytes]) -> AsyncIterat
         raise session.stream_ending(error) from None
     finally:
         listener.cancel()
-        stream.close()
+        stream.output.close()
 
 
 class Watch:
@@ -120,7 +116,7 @@ class Watch:
 
     def wake(self) -> None:
         """Tell the stream that this watch has something to send."""
-        self._stream.on_due(self)
+        self._stream.output.on_due(self)
 
 
 class WatchStream:
@@ -134,20 +130,11 @@ class WatchStream:
         self._shard = self._backend.shard_map.shard_of(prefix_of(self._backend.keyspace))
         self.user = call.caller.user
         assert session.sender is not None
-        self._claim = StreamClaim(
-            self._manager.responses,
-            self.user,
-            session.address,
-            session.sender,
-            partial(self._manager.on_room, self),
+        self.output: StreamOutput[Watch] = StreamOutput(
+            self._manager, self.user, session.address, session.sender, self._produce, self._end_watches
         )
-        self.error: KvnodeError | None = None
-        self._is_closed = False
         self._watches: dict[int, Watch] = {}
         self._next_id = 0
-        self._due: OrderedDict[Watch, None] = OrderedDict()
-        self._replies: list[bytes] = []
-        self._waiter: asyncio.Future[list[bytes]] | None = None
         self._header = EtcdResponseHeader(member_id=self._backend.member)
         self._reached = 0
         """The highest revision that the keyspace is known to have reached. No header exceeds it."""
@@ -163,20 +150,20 @@ class WatchStream:
         try:
             async for message in requests:
                 limits.admit(
-                    len(self._replies), UNREAD_REPLIES_MAX, "replies are unread", node=self._backend.me
+                    len(self.output.queued), UNREAD_REPLIES_MAX, "replies are unread", node=self._backend.me
                 )
-                self._claim.admit_request(len(self._replies) + self._progress_requests)
+                self.output.claim.admit_request(len(self.output.queued) + self._progress_requests)
                 await self._handle(
                     protobuf.parse(etcd_pb2.EtcdWatchRequest, message, limits.REQUEST_PARTS_MAX)
                 )
-                self._maybe_schedule()
+                self.output.maybe_schedule()
                 await asyncio.sleep(0)
         except KvnodeError as error:
-            self.close(error)
+            self.output.close(error)
         except DecodeError as error:
-            self.close(InvalidRequest("request", f"cannot be parsed: {error}"))
+            self.output.close(InvalidRequest("request", f"cannot be parsed: {error}"))
         except Exception as error:  # The transport has rejected a request that is too large.
-            self.close(InvalidRequest("request", f"cannot be read: {error}"))
+            self.output.close(InvalidRequest("request", f"cannot be read: {error}"))
 
     async def _handle(self, request: etcd_pb2.EtcdWatchRequest) -> None:
         if request.HasField("create_request"):
@@ -223,7 +210,7 @@ class WatchStream:
             self._refuse(_rpc_error_text(error))
             return
         current = (await self._status(request.start_revision == 0)).revision
-        if self._is_closed:
+        if self.output.is_closed:
             return
         if request.start_revision < 0:
             self._refuse("etcdserver: mvcc: required revision has been compacted")
@@ -278,7 +265,7 @@ class WatchStream:
                 group.fresh_at = max(group.fresh_at, self._backend.loop.time() - NO_LEADER_AFTER / 2)
             watch.reader = reader
         else:
-            watch.reader = RemoteWatcher(self._session, self._claim, watch.asked, self._header, watch.wake)
+            watch.reader = self._remote_reader(watch)
         if not watch.id:
             while self._next_id in self._watches:
                 self._next_id += 1
@@ -288,26 +275,21 @@ class WatchStream:
         self._manager.count_watches(1, watch.size_bytes, self.user)
         watch.wake()
 
+    def _remote_reader(self, watch: Watch) -> RemoteWatcher:
+        return RemoteWatcher(self._session, self.output.claim, watch.asked, self._header, watch.wake)
+
     def _remove(self, watch: Watch) -> None:
         del self._watches[watch.id]
-        self._due.pop(watch, None)
+        self.output.due.pop(watch, None)
         watch.reader.close()
         self._manager.count_watches(-1, -watch.size_bytes, self.user)
 
-    def close(self, error: KvnodeError | None = None) -> None:
-        """End all watches and the stream."""
-        if self._is_closed:
-            return
-        self._is_closed = True
-        self.error = error
+    def _end_watches(self) -> None:
         for watch in list(self._watches.values()):
             self._remove(watch)
         self._notify_timer.cancel()
         if self._progress_timer is not None:
             self._progress_timer.cancel()
-        self._manager.streams.pop(self, None)
-        self._claim.close()
-        self._maybe_schedule()
 
     # ---- progress ------------------------------------------------------------------------------------------
 
@@ -323,7 +305,7 @@ class WatchStream:
 
         Clients move all their watches to the revision of the answer, so it must not be behind any of them.
         """
-        if not self._progress_requests or self._is_closed:
+        if not self._progress_requests or self.output.is_closed:
             return
         if (keyspace := self._local_keyspace()) is not None:  # A watch of the future does not see it advance.
             self._reached = max(self._reached, keyspace.info.revision)
@@ -345,56 +327,32 @@ class WatchStream:
     def _on_progress_timer(self) -> None:
         self._progress_timer = None
         self._maybe_report_progress()
-        self._maybe_schedule()
+        self.output.maybe_schedule()
 
     def _notify_progress(self) -> None:
         self._notify_timer = self._backend.loop.call_later(PROGRESS_NOTIFY_INTERVAL, self._notify_progress)
-        is_reading = not self._replies
+        is_reading = not self.output.queued
         for watch in self._watches.values():
             if watch.wants_progress and watch.is_quiet and is_reading and not watch.reader.is_readable:
                 if (revision := self._complete(watch)) >= watch.first_revision - 1:
                     self._reply(revision, EtcdWatchResponse(watch_id=watch.id))
             watch.is_quiet = True
-        self._maybe_schedule()
+        self.output.maybe_schedule()
 
     # ---- responses -----------------------------------------------------------------------------------------
 
-    def responses(self) -> asyncio.Future[list[bytes]]:
-        """Return a future for the next serialized responses. An empty list means that the stream ended."""
-        self._claim.set(0)
-        self._waiter = self._backend.loop.create_future()
-        self._maybe_schedule()
-        return self._waiter
-
-    def on_due(self, watch: Watch) -> None:
-        """Queue a watch that has something to send."""
-        self._due[watch] = None
-        self._maybe_schedule()
-
-    def _maybe_schedule(self) -> None:
-        if self._waiter is not None and (self._due or self._replies or self._is_closed):
-            self._manager.on_ready(self)
-
-    def serve(self, budget: Budget) -> None:
-        """Deliver one batch from each queued watch, as far as the budget allows."""
-        if self._waiter is None or not self._claim.may_produce():
-            return
+    def _produce(self, budget: Budget) -> None:
+        """Queue one batch from each due watch, as far as the budget allows."""
         if (replica := self._manager.replicas.get(self._shard)) is not None:
             self._header.raft_term = max(self._header.raft_term, replica.raft.term)
         size_bytes = 0
-        for _ in range(len(self._due)):
-            if not self._due or budget.left_us <= 0 or size_bytes >= ROUND_SIZE_BYTES_MAX:
+        for _ in range(len(self.output.due)):
+            if not self.output.due or budget.left_us <= 0 or size_bytes >= ROUND_SIZE_BYTES_MAX:
                 break
-            watch, _ = self._due.popitem(last=False)
+            watch, _ = self.output.due.popitem(last=False)
             budget.left_us -= VISIT_US
             size_bytes += self._serve_watch(watch, budget)
         self._maybe_report_progress()
-        self._claim.on_produced(self._replies)
-        if self._replies or self._is_closed:
-            resolve(self._waiter, self._replies)
-            self._waiter = None
-            self._replies = []
-        self._maybe_schedule()
 
     def _serve_watch(self, watch: Watch, budget: Budget) -> int:
         """Queue the watch's next events, and return their size."""
@@ -404,7 +362,7 @@ class WatchStream:
             self._on_failed(watch, error)
             return 0
         if watch.reader.is_readable:
-            self._due[watch] = None
+            self.output.due[watch] = None
         if batch is None:
             return 0
         budget.left_us -= RESPONSE_US
@@ -436,12 +394,12 @@ class WatchStream:
             # The shard has moved to other nodes, or its replica here is being repaired.
             watch.asked.start_revision = reader.revision + 1
             reader.close()
-            self._due.pop(watch, None)
-            watch.reader = RemoteWatcher(self._session, self._claim, watch.asked, self._header, watch.wake)
+            self.output.due.pop(watch, None)
+            watch.reader = self._remote_reader(watch)
             return
         self._manager.ended[error.reason] += 1
         if not isinstance(error, KeyspaceError | InvalidRequest):
-            self.close(error)
+            self.output.close(error)
             return
         response = EtcdWatchResponse(watch_id=watch.id, canceled=True)
         if error.metadata.get("kind") == "compacted":
@@ -454,7 +412,7 @@ class WatchStream:
     def _reply(self, revision: int, response: EtcdWatchResponse, events: bytes = b"") -> None:
         self._header.revision = revision
         response.header = self._header
-        self._replies.append(response.encode() + events)
+        self.output.queued.append(response.encode() + events)
 
 
 def _fragments(batch: Changes) -> Iterator[bytes]:

@@ -26,6 +26,7 @@ from kvnode.observability.span_context import SpanContext, traceparent_of
 from kvnode.peer.header import PeerHeaders, header_of
 from kvnode.peer.transport import PeerUnreachable, RelayStream, Transport
 from kvnode.runtime.deadlines import Deadlines, Expiring
+from kvnode.runtime.next_iteration import NextIteration
 from kvnode.runtime.tasks import deliver
 from kvnode.types import NodeName, Seconds, Shard
 
@@ -129,7 +130,7 @@ class Relay:
         lane = self._lanes.get((to, is_control))
         if lane is None or not lane.takes_calls:
             if lane is not None:
-                lane.schedule()  # It closes its stream once it has no calls.
+                lane.next_flush.schedule()  # It closes its stream once it has no calls.
             lane = _Lane(self, to, is_control)
             self._lanes[to, is_control] = lane
             self._open[lane] = None
@@ -182,7 +183,7 @@ class _Lane:
         self._is_open = False
         """True once the peer has responded. No call is sent earlier."""
         self._has_ended = False
-        self._is_scheduled = False
+        self.next_flush = NextIteration(relay.loop, self.flush)
         self._last_id = 0
         self._unsent: dict[int, PeerCall] = {}
         self._sent: dict[int, PeerCall] = {}
@@ -205,7 +206,7 @@ class _Lane:
         call.message.id = self._last_id
         self._unsent[self._last_id] = call
         self._relay.deadlines.add(call)
-        self.schedule()
+        self.next_flush.schedule()
 
     def forget(self, call: PeerCall) -> None:
         """Drop a call that has ended. If it has no result yet, notify the peer."""
@@ -214,17 +215,10 @@ class _Lane:
             self._unsent.pop(call.message.id, None)
         elif self._sent.pop(call.message.id, None) is not None:
             self._cancelled.append(call.message.id)
-            self.schedule()
-
-    def schedule(self) -> None:
-        """Send what has accumulated, after the callbacks that are ready in this loop iteration have run."""
-        if not self._is_scheduled:
-            self._is_scheduled = True
-            self._relay.loop.call_soon(self.flush)
+            self.next_flush.schedule()
 
     def flush(self) -> None:
         """Send what has accumulated, or end the stream if it has no further use."""
-        self._is_scheduled = False
         if self._has_ended:
             return
         if self._relay.is_stopped:
@@ -293,7 +287,7 @@ class _Lane:
             return
         if not self._is_open or not self.takes_calls:
             self._is_open = True
-            self.schedule()
+            self.next_flush.schedule()
         self._received_bytes = max(self._received_bytes, response.received_bytes)
         map_epoch = header_of(response).map_epoch
         has_newer_map = map_epoch > headers.map_epoch
@@ -312,6 +306,7 @@ class _Lane:
         if self._has_ended:
             return
         self._has_ended = True
+        self.next_flush.close()
         self._relay.on_lane_ended(self)
         if self._stream is not None:
             self._stream.close()

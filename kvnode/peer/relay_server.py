@@ -13,6 +13,7 @@ from kvnode.grpc_status import to_operation_error
 from kvnode.observability.rpc import Headers, Trailers
 from kvnode.peer.header import PeerHeaders, header_of
 from kvnode.runtime.call import Call
+from kvnode.runtime.next_iteration import NextIteration
 from kvnode.types import NodeName, Seconds
 
 RESULT_DELAY_MAX: Final[Seconds] = 0.02
@@ -103,7 +104,7 @@ class RelaySession:
         self._results_size_bytes = 0
         self._received_bytes = 0
         self._reported_bytes = 0
-        self._is_scheduled = False
+        self._next_flush = NextIteration(loop, self._flush)
         self._has_timer = False
         self._is_draining = False
         self._is_closed = False
@@ -145,7 +146,7 @@ class RelaySession:
             or self._is_draining
             or self._received_bytes - self._reported_bytes >= limits.RELAY_MESSAGE_SIZE_BYTES
         ):
-            self._schedule()
+            self._next_flush.schedule()
 
     def _start(self, message: RelayCall, access_epoch: int, now: Seconds) -> None:
         if message.id in self._calls:  # It is a duplicate, and the first call's result will answer it.
@@ -174,7 +175,7 @@ class RelaySession:
         if self._results_size_bytes >= limits.RELAY_MESSAGE_SIZE_BYTES:
             self._send_results()
         if is_urgent or self._is_draining:
-            self._schedule()
+            self._next_flush.schedule()
         elif not self._has_timer:
             self._has_timer = True
             self._loop.call_later(RESULT_DELAY_MAX, self._on_timer)
@@ -182,28 +183,23 @@ class RelaySession:
     def _on_timer(self) -> None:
         self._has_timer = False
         if self._results:
-            self._schedule()
+            self._next_flush.schedule()
 
     def drain(self) -> None:
         """Reject new calls, and end the stream with OK when the running ones have their results."""
         self._is_draining = True
-        self._schedule()
+        self._next_flush.schedule()
 
     def close(self) -> None:
         """Cancel the running calls, because the stream has ended."""
         self._is_closed = True
+        self._next_flush.close()
         calls = list(self._calls.values())
         self._calls.clear()
         for call in calls:
             call.cancel()
 
-    def _schedule(self) -> None:
-        if not self._is_scheduled:
-            self._is_scheduled = True
-            self._loop.call_soon(self._flush)
-
     def _flush(self) -> None:
-        self._is_scheduled = False
         if self.sender:
             self._send_results()
         if self._is_draining and not self._calls and not self._is_closed:

@@ -16,6 +16,7 @@ import asyncio
 import contextvars
 import math
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final, Protocol
 
 import structlog
@@ -24,6 +25,7 @@ from kvnode import rules
 from kvnode.invariant import InvariantViolated
 from kvnode.observability.wal_timings import WalTimings, WalWrite
 from kvnode.protocol.raft.role import Role
+from kvnode.runtime.next_iteration import NextIteration
 from kvnode.runtime.waiters import resolve
 from kvnode.runtime.wal_batch import WalBatch
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK
@@ -119,9 +121,10 @@ class Driver:
         self._log_worker = log_worker
         self._on_fatal = on_fatal
         self._dirty: dict[Shard, None] = {}
-        self._scheduled = False
         self._has_deferred_timer = False
         self._context = contextvars.copy_context()
+        # Use the driver's own context, so that the batch does not inherit the first request's trace.
+        self._next_drain = NextIteration(loop, partial(self.run, self._drain), self._context)
         self._stopped = False
         self._next = WalBatch()
         self.throttle = WriteThrottle()
@@ -152,7 +155,7 @@ class Driver:
         Its new entries then share a WAL write and an append with those of other shards.
         """
         self._dirty[shard] = None
-        if not self._scheduled and not self._has_deferred_timer:
+        if not self._next_drain.is_scheduled and not self._has_deferred_timer:
             self._has_deferred_timer = True
             self.loop.call_later(DEFERRED_WAKE_DELAY, self._on_deferred_timer, context=self._context)
 
@@ -222,7 +225,7 @@ class Driver:
     def _has_work(self) -> bool:
         """True if records may be on their way to the WAL. The last of them always reaches `_complete`."""
         is_queued = bool(self._next.records) or self.throttle.is_holding
-        return bool(self._writing or self._blocked or is_queued or self._scheduled)
+        return bool(self._writing or self._blocked or is_queued or self._next_drain.is_scheduled)
 
     @property
     def writing_blocked(self) -> bool:
@@ -255,13 +258,10 @@ class Driver:
     # ---- draining ------------------------------------------------------------------------------------------
 
     def _schedule(self) -> None:
-        if not self._scheduled and not self._stopped:
-            self._scheduled = True
-            # Use the driver's own context, so that the batch does not inherit the first request's trace.
-            self.loop.call_soon(self.run, self._drain, context=self._context)
+        if not self._stopped:
+            self._next_drain.schedule()
 
     def _drain(self) -> None:
-        self._scheduled = False
         if self._stopped:
             return
         now = self.time()
@@ -363,7 +363,12 @@ class Driver:
                     self.wake(shard)
         except (Exception, InvariantViolated) as error:
             self.fatal(error)
-        if self._timer is None and self._deadlines and not self._scheduled and not self._stopped:
+        if (
+            self._timer is None
+            and self._deadlines
+            and not self._next_drain.is_scheduled
+            and not self._stopped
+        ):
             self._arm(now + TIMER_RESOLUTION)
 
     # ---- the WAL -------------------------------------------------------------------------------------------

@@ -17,6 +17,7 @@ from typing import Any, Final, Protocol
 
 from kvnode import limits
 from kvnode.errors import Overloaded
+from kvnode.runtime.next_iteration import NextIteration
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.timeouts import wait_for_event
 from kvnode.types import Seconds
@@ -68,7 +69,7 @@ class ResponseMemory:
         """The responses in the transport."""
         self._checked: dict[Claim, int] = {}
         """The responses that were in the transport when the current check began, with their progress then."""
-        self._is_scheduled = False
+        self._next_grant = NextIteration(loop, self._grant)
         self._is_checking = False
 
     def has_room(self, claim: Claim, size_bytes: int) -> bool:
@@ -145,13 +146,11 @@ class ResponseMemory:
             self._schedule()
 
     def _schedule(self) -> None:
-        if self._waiting and not self._is_scheduled:
-            self._is_scheduled = True
-            self._loop.call_soon(self._grant)
+        if self._waiting:
+            self._next_grant.schedule()
 
     def _grant(self) -> None:
         """Give room to all claims that fit, because every new read behind a waiting one runs twice."""
-        self._is_scheduled = False
         turns = deque(self._waiting.items())
         while turns:
             connection, queue = turns.popleft()

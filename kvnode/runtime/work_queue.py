@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from kvnode import limits
 from kvnode.invariant import InvariantViolated
+from kvnode.runtime.next_iteration import NextIteration
 from kvnode.shard.budget import WorkMeter
 
 T = TypeVar("T")
@@ -35,7 +36,7 @@ class WorkQueue:
         self._start = meter.total
         """The meter's total when the node last returned to the event loop for this queue's sake."""
         self._queues: dict[tuple[str, str], deque[Callable[[], None]]] = {}
-        self._is_scheduled = False
+        self._next_turn = NextIteration(loop, self._resume_next)
         self._lock_work = 0
         """The part of the work since `_start` that checks of locks have done."""
 
@@ -88,12 +89,10 @@ class WorkQueue:
         return outcome
 
     def _schedule(self) -> None:
-        if self._queues and not self._is_scheduled:
-            self._is_scheduled = True
-            self._loop.call_soon(self._resume_next)
+        if self._queues:
+            self._next_turn.schedule()
 
     def _resume_next(self) -> None:
-        self._is_scheduled = False
         self._start = self._meter.total
         self._lock_work = 0
         while self._queues and self.has_room:

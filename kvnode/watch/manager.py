@@ -11,7 +11,7 @@ import random
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Any
 
 import structlog
 
@@ -39,6 +39,7 @@ from kvnode.shard.event_buffer import last_complete_index
 from kvnode.shard.replica import Replica
 from kvnode.types import Index, NodeName, Seconds, Shard
 from kvnode.watch.event_batch import Budget, EventBatch, Reader
+from kvnode.watch.output import StreamOutput
 from kvnode.watch.proxy import WatchProxy
 from kvnode.watch.start import WatcherOpener
 from kvnode.watch.stream import Stream, Subscription
@@ -56,16 +57,6 @@ OPENING_PER_SHARD_MAX = 32
 """The number of watches per shard that may be opening at once, since each may call the leader."""
 EVICTION_STEPS = 32
 """Events are evicted in steps of this fraction of the limit, because each eviction moves all the others."""
-
-
-class ScheduledStream(Protocol):
-    """A native `Stream`, or a watch stream of etcd's API."""
-
-    def serve(self, budget: Budget) -> None:
-        """Deliver the next responses, as far as the budget allows."""
-
-    def close(self, error: KvnodeError | None = None) -> None:
-        """End all watches and the stream."""
 
 
 @dataclass(eq=False, repr=False)
@@ -90,7 +81,7 @@ class WatchManager(Subsystem):
     def __post_init__(self) -> None:
         self.loop = self.driver.loop
         self.clock = self.driver.times.clock
-        self.streams: dict[ScheduledStream, None] = {}
+        self.streams: dict[StreamOutput[Any], None] = {}
         self.responses = ResponseMemory(self.loop)
         """The responses that the streams' clients have not read yet."""
         self.count = 0
@@ -103,7 +94,7 @@ class WatchManager(Subsystem):
         self.delays = Histogram()
         """The microseconds from applying an event to sending it, without delays that the client caused."""
         self._watcher_groups: dict[Shard, WatcherGroup] = {}
-        self._ready: OrderedDict[ScheduledStream, None] = OrderedDict()
+        self._ready: OrderedDict[StreamOutput[Any], None] = OrderedDict()
         self._requests_size_bytes = 0
         self._count_by_user = Counter[str]()
         self._is_scheduled = False
@@ -117,10 +108,10 @@ class WatchManager(Subsystem):
     def stream(self, user: str, connection: str, sender: Sender) -> Stream:
         """Create the stream for a `Watch` call. Raise `Unavailable` if this node is not serving."""
         stream = Stream(self, user, connection, sender)
-        self.add_stream(stream)
+        self.add_stream(stream.output)
         return stream
 
-    def add_stream(self, stream: ScheduledStream) -> None:
+    def add_stream(self, stream: StreamOutput[Any]) -> None:
         """Register a stream until it closes. Raise `Unavailable` if this node is not serving."""
         self.proposer.check_serving()
         self.streams[stream] = None
@@ -213,7 +204,7 @@ class WatchManager(Subsystem):
             subscription.stream.end(subscription.watch_id, error)
         except Exception as error:
             subscription.opening = None
-            _abort_stream(subscription.stream, error)
+            _abort_stream(subscription.stream.output, error)
 
     async def _reader(self, subscription: Subscription) -> Reader:
         request = subscription.request
@@ -257,12 +248,12 @@ class WatchManager(Subsystem):
         if (group := self._watcher_groups.get(shard)) is not None:
             group.advance()
 
-    def on_ready(self, stream: ScheduledStream) -> None:
+    def on_ready(self, stream: StreamOutput[Any]) -> None:
         """Schedule a stream that has something to send and whose client is ready for it."""
         self._ready[stream] = None
         self._schedule()
 
-    def on_room(self, stream: ScheduledStream) -> None:
+    def on_room(self, stream: StreamOutput[Any]) -> None:
         """Schedule a stream that has been granted room for its responses, ahead of all other streams.
 
         The grants fill the pool until their streams are served, so any stream before them would have to wait.
@@ -355,7 +346,7 @@ class WatchManager(Subsystem):
                 excess -= events.evict(min(excess, spare), up_to(replica.shard))
 
 
-def _abort_stream(stream: ScheduledStream, error: Exception) -> None:
+def _abort_stream(stream: StreamOutput[Any], error: Exception) -> None:
     """End a stream after an unexpected exception. Watches only read, so the node can keep running."""
     logger.error("unexpected exception in a watch", exc_info=error)
     stream.close(KvnodeError(f"Unexpected {type(error)}: {error}"))

@@ -9,24 +9,20 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import OrderedDict
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from kvapi.v1 import kv_pb2
 from kvnode.errors import KvnodeError, StaleShardMap
 from kvnode.grpc_status import to_operation_error
-from kvnode.runtime.response_memory import Sender, StreamClaim
-from kvnode.runtime.waiters import resolve
+from kvnode.runtime.response_memory import Sender
 from kvnode.types import Shard
 from kvnode.watch.event_batch import RESPONSE_US, VISIT_US, Budget, EventBatch, Reader
+from kvnode.watch.output import ROUND_SIZE_BYTES_MAX, StreamOutput
 from kvnode.watch.watcher import microseconds
 
 if TYPE_CHECKING:
     from kvnode.watch.manager import WatchManager
 
-ROUND_SIZE_BYTES_MAX: Final = 256 * 1024
-"""The bytes that a stream is given at once, which bounds the memory for a client that never reads."""
 RESPONSE_COST: Final = 1_024
 """The credit that a response costs in addition to its size, for its overhead in the receiver's memory."""
 
@@ -54,26 +50,22 @@ class Subscription:
 
     def wake(self) -> None:
         """Tell the stream that this subscription has something to send."""
-        self.stream.on_due(self)
+        self.stream.output.on_due(self)
 
 
 class Stream:
-    """The state of one `Watch` call. Requests go to `begin`, `grant` and `end`, and `responses` drains it."""
+    """The state of one `Watch` call. Requests go to `begin`, `grant` and `end`, and responses to `output`."""
 
     def __init__(self, manager: WatchManager, user: str, connection: str, sender: Sender) -> None:
-        self._claim = StreamClaim(manager.responses, user, connection, sender, partial(manager.on_room, self))
+        self.output: StreamOutput[Subscription] = StreamOutput(
+            manager, user, connection, sender, self._produce, self._end_watches
+        )
         self._manager = manager
         self.user = user
         self.running: dict[int, dict[Shard, Subscription]] = {}
         """The subscriptions, by watch id and shard."""
-        self.error: KvnodeError | None = None
-        """The error with which the call ends, if any."""
-        self._due: OrderedDict[Subscription, None] = OrderedDict()
         self._progress_timers: dict[int, tuple[asyncio.TimerHandle, dict[Subscription, None]]] = {}
         """The timer and the subscriptions for each progress notification interval, in milliseconds."""
-        self._error_responses: list[bytes] = []
-        self._waiter: asyncio.Future[list[bytes]] | None = None
-        self._waiting_since = 0.0
         self._is_half_closed = False
 
     # ---- requests ------------------------------------------------------------------------------------------
@@ -108,7 +100,7 @@ class Stream:
     def end(self, watch_id: int, error: KvnodeError | None = None) -> None:
         """End a watch. If there is an error, send it to the client."""
         for subscription in self.running.pop(watch_id, {}).values():
-            self._due.pop(subscription, None)
+            self.output.due.pop(subscription, None)
             self._manager.close(subscription)
             if interval := subscription.request.mark_ms:
                 timer, subscribers = self._progress_timers[interval]
@@ -116,53 +108,45 @@ class Stream:
                 if not subscribers:
                     timer.cancel()
                     del self._progress_timers[interval]
-        self.error = error
+        if not self.output.is_closed:
+            self.output.error = error
         if error is not None:
             self._manager.ended[error.reason] += 1
             ended = kv_pb2.WatchResponse(
                 watch=watch_id, state=kv_pb2.WATCH_STATE_ENDED, error=to_operation_error(error)
             )
-            self._error_responses.append(ended.SerializeToString())
-        self._maybe_schedule()
+            self.output.queued.append(ended.SerializeToString())
+        self._maybe_finish()
 
     @property
     def unread_errors(self) -> int:
         """The number of watch errors that the client has not read yet."""
-        return len(self._error_responses)
+        return len(self.output.queued)
 
     def admit_request(self) -> None:
         """Raise `Overloaded` if the node has no room for a further error on this stream."""
-        self._claim.admit_request(len(self._error_responses))
+        self.output.claim.admit_request(len(self.output.queued))
 
     def half_close(self) -> None:
         """Record that no more requests will arrive, so the stream ends with its last watch."""
         self._is_half_closed = True
-        self._maybe_schedule()
+        self._maybe_finish()
+
+    def _maybe_finish(self) -> None:
+        if self._is_half_closed and not self.running:
+            self.output.is_finished = True
+        self.output.maybe_schedule()
 
     def close(self, error: KvnodeError | None = None) -> None:
-        """End all watches and the stream."""
+        """End the stream and all watches, including those that began after the manager had closed it."""
+        self.output.close(error)
+        self._end_watches()
+
+    def _end_watches(self) -> None:
         for watch_id in list(self.running):
             self.end(watch_id)
-        self.error = error
-        self._manager.streams.pop(self, None)
-        self._claim.close()
-        self.half_close()
 
     # ---- responses -----------------------------------------------------------------------------------------
-
-    def responses(self) -> asyncio.Future[list[bytes]]:
-        """Return a future for the next serialized responses. An empty list means that the stream ended."""
-        self._claim.set(0)
-        self._waiter = self._manager.loop.create_future()
-        self._waiting_since = self._manager.clock()
-        self._maybe_schedule()
-        return self._waiter
-
-    def on_due(self, subscription: Subscription) -> None:
-        """Queue a subscription that has something to send."""
-        self._due[subscription] = None
-        if len(self._due) == 1:
-            self._maybe_schedule()
 
     def _on_progress_timer(self, interval_ms: int, subscribers: dict[Subscription, None]) -> None:
         loop = self._manager.loop
@@ -172,23 +156,14 @@ class Stream:
             subscription.is_progress_due = True
             subscription.wake()
 
-    @property
-    def _is_finished(self) -> bool:
-        return self._is_half_closed and not self.running
-
-    def _maybe_schedule(self) -> None:
-        if self._waiter is not None and (self._due or self._error_responses or self._is_finished):
-            self._manager.on_ready(self)
-
-    def serve(self, budget: Budget) -> None:
-        """Deliver one batch from each queued subscription, as far as the budget allows."""
-        if self._waiter is None or not (self._is_finished or self._claim.may_produce()):
-            return
+    def _produce(self, budget: Budget) -> None:
+        """Queue one batch from each due subscription, as far as the budget allows."""
+        output = self.output
         headers: dict[tuple[EventBatch, object], kv_pb2.WatchResponse] = {}
         requeue: list[Subscription] = []
         size = 0
-        while self._due and budget.left_us > 0 and size < ROUND_SIZE_BYTES_MAX:
-            subscription, _ = self._due.popitem(last=False)
+        while output.due and budget.left_us > 0 and size < ROUND_SIZE_BYTES_MAX:
+            subscription, _ = output.due.popitem(last=False)
             budget.left_us -= VISIT_US
             batch = self._next_batch(subscription, budget)
             if subscription.reader is None:
@@ -206,17 +181,9 @@ class Stream:
                 self._manager.events_sent += batch.count
             if subscription.credit > 0 and subscription.reader.is_readable:
                 requeue.append(subscription)
-        self._due.update(dict.fromkeys(requeue))
-        responses = [
-            *(batch.data + header.SerializeToString() for (batch, _), header in headers.items()),
-            *self._error_responses,
-        ]
-        self._claim.on_produced(responses)
-        if responses or self._is_finished:
-            resolve(self._waiter, responses)
-            self._waiter = None
-            self._error_responses = []
-        self._maybe_schedule()
+        output.due.update(dict.fromkeys(requeue))
+        events = [batch.data + header.SerializeToString() for (batch, _), header in headers.items()]
+        output.queued = events + output.queued  # A watch's error follows its last events.
 
     def _next_batch(self, subscription: Subscription, budget: Budget) -> EventBatch | None:
         reader = subscription.reader
@@ -242,6 +209,7 @@ class Stream:
         if batch.events:
             applied_at = batch.events[0].at
             header.waited_us = microseconds(self._manager.clock() - applied_at)
-            header.blocked_us = microseconds(max(self._waiting_since, subscription.credited_at) - applied_at)
+            ready_at = max(self.output.waiting_since, subscription.credited_at)
+            header.blocked_us = microseconds(ready_at - applied_at)
             self._manager.on_sent(subscription.shard, batch, header)
         return header

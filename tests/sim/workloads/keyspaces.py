@@ -75,7 +75,8 @@ class KeyspaceWorkload:
         # and no compaction would overtake a watch.
         later = self._world.loop.call_later
         kv: Any = sim.node.kv
-        kv._keyspaces.__self__._large_reads._loop = SimpleNamespace(call_soon=partial(later, SLICE_S))
+        large_reads = kv._keyspaces.__self__._large_reads
+        large_reads._next_slice._loop = SimpleNamespace(call_soon=partial(later, SLICE_S))
         watches: Any = backend.watches
         watches._serve_streams = partial(
             later, self._watch_round_s, watches.driver.run, watches._serve_streams

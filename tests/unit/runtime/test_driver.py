@@ -363,7 +363,7 @@ async def test_drained_does_not_spin_on_a_full_disk(
     await harness.written(OutOfSpace("full"))
     turns = []
     turn = harness.driver._drain
-    monkeypatch.setattr(harness.driver, "_drain", lambda: (turns.append(1), turn()))
+    monkeypatch.setattr(harness.driver._next_drain, "_callback", lambda: (turns.append(1), turn()))
     drained = asyncio.ensure_future(harness.driver.drained())
     for _ in range(20):
         await asyncio.sleep(0)

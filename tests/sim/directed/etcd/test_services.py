@@ -200,7 +200,7 @@ async def test_large_reads_of_one_user_do_not_starve_a_smaller_read_of_another(
     # Computation takes no virtual time, so the reads overlap only if each slice is delayed.
     service: Any = cluster.node("n1").kv
     large_reads = service._keyspaces.__self__._large_reads
-    large_reads._loop = SimpleNamespace(call_soon=partial(cluster.loop.call_later, 0.05))
+    large_reads._next_slice._loop = SimpleNamespace(call_soon=partial(cluster.loop.call_later, 0.05))
     lists = [asyncio.ensure_future(etcd.list()) for _ in range(12)]
     await asyncio.sleep(0.01)
     request = keyspaces_pb2.KeyspaceRequest(keyspace=NAME, range={**ALL, "keys_only": True})

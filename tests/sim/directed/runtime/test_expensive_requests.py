@@ -183,7 +183,7 @@ async def iterations_with_work(cluster: SimulatedCluster, calls: Awaitable[Any])
         resume_next()
         full.append(not queue.has_room)
 
-    queue._resume_next = resume_and_count  # type: ignore[method-assign]
+    queue._next_turn._callback = resume_and_count
     await calls
     return sum(full)
 
