@@ -66,6 +66,7 @@ CLIENT = (
 )
 SERVER = (
     "kvnode/api/admission.py",
+    "kvnode/api/auth/authorization.py",
     "kvnode/api/auth/authorizer.py",
     "kvnode/api/auth/kv_guard.py",
     "kvnode/api/auth/ownership.py",

@@ -9,18 +9,15 @@ from typing import Final
 from kvapi.v1 import cluster_pb2, etcd_pb2
 from kvcommon.credentials import TOKEN_FORM
 from kvnode.api.auth.authorizer import MethodAuthorizer
-from kvnode.codec.messages import KeyspaceStatus
 from kvnode.errors import (
     InvalidRequest,
     KeyspaceError,
-    KvnodeError,
     NotLeader,
     PermissionDenied,
     Unauthenticated,
 )
 from kvnode.etcd.errors import BY_REASON, NO_LEADER
 from kvnode.etcd.session import Session, library_header, member_id
-from kvnode.observability.outcomes import outcome_of
 
 VERSION: Final = "3.6.0"
 """The version of etcd whose API is served. Clients parse it as three numbers, and enable features by it."""
@@ -92,32 +89,18 @@ async def move_leader(
     backend = session.backend
     found = await session.status()
     authorizer = MethodAuthorizer(backend.authenticator, TRANSFER_LEADERSHIP, backend.keyspace)
-    try:
-        caller = authorizer.authenticate(session.connection, session.metadata, session.address)
-    except KvnodeError as error:
-        raise authorizer.audit_denial(error, session.address) from None
     to = next((name for name in backend.shard_map.members if member_id(name) == request.targetID), "")
-    failure: KvnodeError | None = None
-    try:
-        await _transfer(session, found, to)
-    except KvnodeError as error:
-        failure = error
-        raise
-    finally:
-        if authorizer.is_audited(caller):
-            authorizer.audit(
-                caller, session.address, f'shard: {found.shard} to: "{to}"', outcome_of(failure)[1]
-            )
+    transfer = cluster_pb2.TransferLeadershipRequest(shard=found.shard, to=to)
+    with session.authorization(authorizer, transfer):
+        await _transfer(session, transfer)
     return etcd_pb2.EtcdHeaderResponse(header=library_header(found.header))
 
 
-async def _transfer(session: Session, found: KeyspaceStatus, to: str) -> None:
-    if not to:
+async def _transfer(session: Session, request: cluster_pb2.TransferLeadershipRequest) -> None:
+    if not request.to:
         raise KeyspaceError("no member has this id; see etcdctl member list", kind="bad_transferee")
     try:
-        await session.backend.shards.transfer_leadership(
-            cluster_pb2.TransferLeadershipRequest(shard=found.shard, to=to)
-        )
+        await session.backend.shards.transfer_leadership(request)
     except NotLeader as error:
         raise KeyspaceError(error.message, kind="not_leader") from None
     except InvalidRequest as error:

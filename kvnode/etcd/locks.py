@@ -172,11 +172,17 @@ async def _events(
     session: Session, after: EtcdRangeResponse, asked: KeyspaceChanges
 ) -> AsyncGenerator[tuple[EtcdResponseHeader, EtcdEvent], None]:
     """Yield the events after a read, until the history that they need has been compacted."""
+    backend = session.backend
+    request = KeyspaceRequest(keyspace=backend.keyspace, changes=asked)
+    authorization = session.authorization(backend.authorizer, request)
     header = after.header
     while (response := await _next_events(session, header, asked)).events:
         header = response.header
         assert header is not None
         for event in response.events:
+            # Invariant 27: the rules may have changed while the client was reading the previous event.
+            if (denial := authorization.denial()) is not None:
+                raise denial
             yield header, event
 
 

@@ -12,6 +12,7 @@ import xxhash
 
 from kvapi.v1 import etcd_pb2
 from kvnode import limits
+from kvnode.api.auth.authorization import Authorization
 from kvnode.api.auth.authorizer import MethodAuthorizer
 from kvnode.api.auth.interceptor import await_guarded
 from kvnode.api.auth.kv_guard import KvGuard
@@ -149,10 +150,6 @@ class Session:
         """Return the client's address."""
         return self.address
 
-    def done(self) -> bool:
-        """Return False, because the handler is cancelled when the call ends."""
-        return False
-
     # ---- requests ------------------------------------------------------------------------------------------
 
     @property
@@ -172,13 +169,19 @@ class Session:
             return KeyspaceError(error.message, kind="resume")
         return error
 
-    def caller(self) -> Principal:
-        """Authenticate the client. Raise `Unauthenticated` or `Unavailable`."""
-        authorizer = self.backend.authorizer
+    def caller(self, authorizer: MethodAuthorizer | None = None) -> Principal:
+        """Authenticate the client, or raise the audited error. `authorizer` is the port's own by default."""
+        authorizer = authorizer or self.backend.authorizer
         try:
             return authorizer.authenticate(self.connection, self.metadata, self.address)
         except KvnodeError as error:
             raise authorizer.audit_denial(error, self.address) from None
+
+    def authorization(self, authorizer: MethodAuthorizer, request: Any) -> Authorization:
+        """Authenticate the client for work that does not end with `send`. `request` is None for a stream."""
+        credentials = self.connection, self.metadata, self.address
+        caller = self.caller(authorizer)
+        return Authorization(self.backend.authenticator, authorizer, caller, *credentials, request)
 
     async def send(self, request: bytes, method: Method = KEYSPACE) -> bytes:
         """Serve a serialized `KeyspaceRequest` with the client's permissions. Raise its `KvnodeError`.

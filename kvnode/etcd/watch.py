@@ -18,6 +18,7 @@ from google.protobuf.message import DecodeError
 from kvapi.v1 import etcd_pb2
 from kvcommon.keyspaces import prefix_of
 from kvnode import limits
+from kvnode.api.auth.authorization import Authorization
 from kvnode.api.auth.interceptor import TaskCall
 from kvnode.codec import protobuf
 from kvnode.codec.messages import (
@@ -68,8 +69,9 @@ UNREAD_REPLIES_MAX: Final = 10_000
 async def watch(session: Session, requests: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     """Yield the serialized responses of one stream. It does not end when the client half-closes it."""
     backend = session.backend
-    call = TaskCall(backend.authenticator, backend.authorizer, session.caller(), session, None)
-    stream = WatchStream(session, call)
+    authorization = session.authorization(backend.authorizer, None)
+    call = TaskCall(authorization, lambda: False, is_stream=True)  # The status is sent after this ends.
+    stream = WatchStream(session, authorization)
     listener = backend.loop.create_task(stream.listen(requests), name="requests of etcd watches")
     try:
         backend.watches.add_stream(stream.output)
@@ -80,7 +82,7 @@ async def watch(session: Session, requests: AsyncIterator[bytes]) -> AsyncIterat
                 raise stream.output.error or NoLeader("the stream was closed")
             responses.reverse()
             while responses:  # The stream must not keep a response that it has sent.
-                call.check_if_outdated()
+                authorization.check_if_outdated()
                 yield responses.pop()
     except KvnodeError as error:
         raise session.stream_ending(error) from None
@@ -122,13 +124,13 @@ class Watch:
 class WatchStream:
     """The state of one `Watch` call."""
 
-    def __init__(self, session: Session, call: TaskCall) -> None:
+    def __init__(self, session: Session, authorization: Authorization) -> None:
         self._session = session
-        self._call = call
+        self._authorization = authorization
         self._backend = session.backend
         self._manager = session.backend.watches
         self._shard = self._backend.shard_map.shard_of(prefix_of(self._backend.keyspace))
-        self.user = call.caller.user
+        self.user = authorization.caller.user
         assert session.sender is not None
         self.output: StreamOutput[Watch] = StreamOutput(
             self._manager, self.user, session.address, session.sender, self._produce, self._end_watches
@@ -230,7 +232,7 @@ class WatchStream:
     def _check(self, watch: Watch) -> None:
         request = KeyspaceRequest(keyspace=self._backend.keyspace, changes=watch.asked)
         authorizer = self._backend.authorizer
-        caller = self._call.check()
+        caller = self._authorization.check()
         try:
             authorizer.authorize(caller, request)
         except PermissionDenied as error:

@@ -25,8 +25,6 @@ from kvnode.security.principal import ANONYMOUS, Principal
 InlineHandler = Callable[[kvwire.ServerCall, Any], bool]
 """The inline handler of a stream, which receives the call and a message, either as bytes or parsed."""
 
-AUDITED_SIZE_MAX: Final = 4_096
-"""The maximum number of characters of a request in an audit entry."""
 UNAUTHENTICATED_SIZE_BYTES_MAX: Final = 1_024
 """The size limit for messages from unauthenticated clients."""
 
@@ -136,18 +134,6 @@ class MethodAuthorizer:
             return self._authenticator.settings.audit_writes and caller.kind != "node"
         return self.policy.audited == CHANGE and (
             caller is not ANONYMOUS or self._authenticator.tls is not None
-        )
-
-    def audit(self, caller: Principal, peer: str, description: str, outcome: str) -> None:
-        """Record a call that has ended in the audit log. `outcome` is the name of its gRPC status."""
-        self._authenticator.audit.record(
-            self.policy.audited,
-            method=self.path,
-            caller=str(caller),
-            credential=caller.credential,
-            peer=peer,
-            request=description[:AUDITED_SIZE_MAX],
-            outcome=outcome,
         )
 
     def handle_stream_message(

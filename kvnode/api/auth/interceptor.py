@@ -17,14 +17,14 @@ import grpc
 from kvapi.v1 import kv_pb2, members_pb2
 from kvnode import limits
 from kvnode.api.auth import policy
+from kvnode.api.auth.authorization import Authorization
 from kvnode.api.auth.authorizer import InlineHandler, MethodAuthorizer, check_headers
-from kvnode.api.auth.describe import describe
 from kvnode.api.auth.kv_guard import KvGuard
 from kvnode.api.client_calls import AwaitedCall, GrpcioSender, sender_of
 from kvnode.api.health import KV_SERVICE
 from kvnode.api.kv_service import KvService
 from kvnode.api.methods import KEYSPACE_METHODS, KEYSPACES_SERVICE, METHODS, Method, may_write
-from kvnode.api.validation.malformed import Behavior, MalformedRequest, shape_of
+from kvnode.api.validation.malformed import Behavior, shape_of
 from kvnode.api.watch_handler import DeniedWatch
 from kvnode.errors import KvnodeError, OutcomeUnknown
 from kvnode.grpc_status import abort
@@ -167,21 +167,23 @@ class _AuthorizedMethod:
 
     async def _serve_unary_response(self, request: Any, context: Any) -> Any:
         peer = context.peer()
-        admit = partial(
-            self._authorizer.authenticate, context.auth_context(), context.invocation_metadata() or (), peer
-        )
+        credentials = context.auth_context(), context.invocation_metadata() or (), peer
+        admit = partial(self._authorizer.authenticate, *credentials)
         try:
             CALLER.set(caller := admit())
             if self._parses_late:
                 request = self._inner.request_deserializer(request)
             if self._inner.request_streaming:
                 return await self._serve(self._authorize_each(request, admit, peer), context)
+            self._authorizer.authorize(caller, request)
+            authorization = Authorization(
+                self._authenticator, self._authorizer, caller, *credentials, request
+            )
             if self._authorizer.runs_to_completion:
-                return await self._unary(caller, request, context)
-            call = TaskCall(self._authenticator, self._authorizer, caller, context, request)
-            with call:
-                response = await self._unary(caller, request, context)
-            caller = call.caller
+                return await self._audited(authorization, request, context)
+            with TaskCall(authorization, context.done, is_stream=False):
+                response = await self._audited(authorization, request, context)
+            caller = authorization.caller
             if (
                 type(response) is members_pb2.JoinResponse
                 and caller is not ANONYMOUS
@@ -192,34 +194,23 @@ class _AuthorizedMethod:
         except KvnodeError as error:
             await abort(context, self._authorizer.audit_denial(error, peer))
 
-    async def _unary(self, caller: Principal, request: Any, context: Any) -> Any:
-        self._authorizer.authorize(caller, request)
-        is_audited = self._authorizer.is_audited(caller) and type(request) is not MalformedRequest
-        description = describe(request) if is_audited else None
-        if description is None:
-            return await self._serve(request, context)
-        outcome = "CANCELLED"
-        peer = context.peer()
-        try:
-            response = await self._serve(request, context)
-            outcome = "OK"
-            return response
-        except grpc.aio.AbortError:
-            outcome = getattr(context.code(), "name", "FAILED")
-            raise
-        finally:
-            self._authorizer.audit(caller, peer, description, outcome)
+    async def _audited(self, authorization: Authorization, request: Any, context: Any) -> Any:
+        with authorization:
+            try:
+                return await self._serve(request, context)
+            except grpc.aio.AbortError:
+                authorization.close(getattr(context.code(), "name", "FAILED"))
+                raise
 
     async def _serve_stream_response(self, request: Any, context: Any) -> AsyncIterator[Any]:
         peer = context.peer()
+        credentials = context.auth_context(), context.invocation_metadata() or (), peer
         try:
-            caller = self._authorizer.authenticate(
-                context.auth_context(), context.invocation_metadata() or (), peer
-            )
-            CALLER.set(caller)
-            call = TaskCall(self._authenticator, self._authorizer, caller, context, None)
+            CALLER.set(caller := self._authorizer.authenticate(*credentials))
+            authorization = Authorization(self._authenticator, self._authorizer, caller, *credentials, None)
+            call = TaskCall(authorization, context.done, is_stream=True)
             if self._inner.request_streaming:
-                request = self._authorize_each(request, call.check, peer)
+                request = self._authorize_each(request, authorization.check, peer)
             else:
                 self._authorizer.authorize(caller, request)
             responses = self._serve(request, context)
@@ -248,78 +239,39 @@ class _AuthorizedMethod:
 
 
 class TaskCall:
-    """An `ActiveCall` that is served by a task.
-
-    A `with` block raises an error if the call is no longer allowed.
+    """A call that is served by a task. A `with` block raises an error if the call is no longer allowed.
 
     A user's block is cancelled as soon as the permission is lost. Other callers are checked when the block
-    ends. `request` is None for a stream.
+    ends. `is_done` returns True once the call's status has been sent, after which nothing may replace it.
     """
 
-    def __init__(
-        self,
-        authenticator: Authenticator,
-        authorizer: MethodAuthorizer,
-        caller: Principal,
-        context: Any,
-        request: Any,
-    ) -> None:
-        self.caller = caller
-        self.expires = caller.expires
-        self._authenticator = authenticator
-        self._authorizer = authorizer
-        self._context = context
-        self._request = request
-        self._map = authenticator.map
-        self._error: KvnodeError | None = None
+    def __init__(self, authorization: Authorization, is_done: Callable[[], bool], *, is_stream: bool) -> None:
+        self._authorization = authorization
+        self._is_done = is_done
+        self._is_stream = is_stream
         self._task: asyncio.Task[Any] | None = None
         self._is_cancelled = False
 
     def __enter__(self) -> None:
-        if self.caller.user:
-            self.check_if_outdated()  # A stream is not tracked while it sends a response.
+        if self._authorization.caller.user:
+            self._authorization.check_if_outdated()  # A stream is not tracked while it sends a response.
             self._task = asyncio.current_task()
-            self._authenticator.active_calls.add(self)
+            self._authorization.track(self._on_permission_lost)
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self._authenticator.active_calls.remove(self)
+        self._authorization.untrack()
         task = self._task
         self._task = None
         if self._is_cancelled and task is not None and task.uncancel():
             return  # The transport has cancelled the call too.
-        if kind is None and self._request is None:
-            self.check()  # This also ends a plaintext stream once the node requires TLS.
-        elif kind is None or (self._is_cancelled and kind is asyncio.CancelledError):
-            self.check_if_outdated()
+        if self._is_cancelled and kind in (None, asyncio.CancelledError):
+            self._authorization.check()
+        elif kind is None and not self._is_done():
+            if self._is_stream:
+                self._authorization.check()  # This also ends a plaintext stream once the node requires TLS.
+            else:
+                self._authorization.check_if_outdated()
 
-    def check(self) -> Principal:
-        """Return the caller with its current permissions, or raise the error that ends the call."""
-        self.reauthorize()
-        if self._error is not None:
-            raise self._error
-        return self.caller
-
-    def check_if_outdated(self) -> None:
-        """Call `check` if the rules have changed or the credential has expired since the last time."""
-        if (
-            self._error is not None
-            or self._authenticator.map is not self._map
-            or self._authenticator.wall_clock() >= self.expires
-        ):
-            self.check()
-
-    def reauthorize(self) -> None:
-        """Cancel the `with` block if the call is no longer allowed."""
-        context = self._context
-        if self._error is not None or context.done():
-            return
-        self._map = self._authenticator.map
-        metadata = context.invocation_metadata() or ()
-        try:
-            self.caller = self._authorizer.reauthorize(
-                self.caller, context.auth_context(), metadata, context.peer(), self._request
-            )
-        except KvnodeError as error:
-            self._error = error
-            if self._task is not None and self._task is not asyncio.current_task():
-                self._is_cancelled = self._task.cancel()
+    def _on_permission_lost(self, _: KvnodeError) -> None:
+        if self._task is not None and self._task is not asyncio.current_task() and not self._is_done():
+            self._is_cancelled = self._task.cancel()

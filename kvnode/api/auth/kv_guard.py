@@ -13,8 +13,8 @@ import kvwire
 from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.api.auth import ownership, policy
+from kvnode.api.auth.authorization import Authorization
 from kvnode.api.auth.authorizer import MethodAuthorizer
-from kvnode.api.auth.describe import describe
 from kvnode.api.client_calls import ClientCall, WireCall
 from kvnode.api.kv_service import KvService
 from kvnode.api.methods import Method
@@ -91,60 +91,38 @@ class KvGuard:
             request.keyspace = request.keyspace[:80]
         elif type(request) is kv_pb2.RevokeRequest:
             request.ClearField("allowed_prefixes")
-        is_audited = self._authorizer.is_audited(caller)
         served: Call = call
-        if caller is not ANONYMOUS or is_audited:
-            served = _AuthorizedCall(self._authenticator, self._authorizer, caller, call, request, is_audited)
-        if caller is ANONYMOUS and self._authorizer.keyspace:
-            call.last_check = partial(
-                self._check_still_open,
-                self._authenticator.map,
-                call.connection,
-                call.metadata,
-                call.peer,
-                request,
+        if caller is not ANONYMOUS or self._authorizer.is_audited(caller):
+            served = _AuthorizedCall(
+                self._authorizer, self._authorization(caller, call, request), call, request
             )
+        if caller is ANONYMOUS and self._authorizer.keyspace:  # The keyspace may get a user meanwhile.
+            call.last_check = partial(_unless_denied, self._authorization(caller, call, request))
         self._service.serve(self._method, served, request, len(message), user)
 
-    def _check_still_open(
-        self,
-        admitted_under: object,
-        connection: Any,
-        metadata: Any,
-        peer: str,
-        request: Any,
-        outcome: bytes | KvnodeError,
-    ) -> bytes | KvnodeError:
-        """Return the outcome of an anonymous call, or an error if its keyspace has got a user meanwhile."""
-        if self._authenticator.map is not admitted_under:
-            try:
-                self._authorizer.reauthorize(ANONYMOUS, connection, metadata, peer, request)
-            except KvnodeError as error:
-                return self._authorizer.audit_denial(error, peer)
-        return outcome
+    def _authorization(self, caller: Principal, call: ClientCall, request: Any) -> Authorization:
+        return Authorization(
+            self._authenticator, self._authorizer, caller, call.connection, call.metadata, call.peer, request
+        )
+
+
+def _unless_denied(authorization: Authorization, outcome: bytes | KvnodeError) -> bytes | KvnodeError:
+    return authorization.denial() or outcome
 
 
 class _AuthorizedCall(Call):
-    """The service's view of a call whose caller is known. It is an `ActiveCall`."""
+    """The service's view of a call whose caller is known, or which is audited."""
 
     def __init__(
-        self,
-        authenticator: Authenticator,
-        authorizer: MethodAuthorizer,
-        caller: Principal,
-        call: ClientCall,
-        request: Any,
-        is_audited: bool,
+        self, authorizer: MethodAuthorizer, authorization: Authorization, call: ClientCall, request: Any
     ) -> None:
         """Authorize the request, or raise the denial. Denied parts of a batch or renewal are removed."""
         super().__init__(call.headers, call.peer, call.deadline)
-        self.expires = caller.expires
-        self._authenticator = authenticator
+        caller = authorization.caller
         self._authorizer = authorizer
-        self._caller = caller
+        self._authorization = authorization
         self._call = call
         self._request = request
-        self._map = authenticator.map
         self._denials: dict[int, KvnodeError] = {}
         """The denied operations of a batch, by position."""
         self._denied_leases: list[int] = []
@@ -154,12 +132,12 @@ class _AuthorizedCall(Call):
             if type(request) is kv_pb2.RenewRequest and len(request.leases) <= limits.RENEW_LEASES_MAX:
                 self._remove_denied_leases(request)
             authorizer.authorize(caller, request)
-        self._description = describe(request) if is_audited else None
+        authorization.begin_audit()
         call.on_cancel = self._on_cancelled
         if caller is not ANONYMOUS:
             ownership.bind(request, caller.first_number)
             call.last_check = self._check_outcome
-            authenticator.active_calls.add(self)
+            authorization.track(self._on_permission_lost)
 
     def _authorize_batch(self, request: BatchRequest) -> None:
         """Authorize each operation separately, because the SDK combines unrelated calls into one batch."""
@@ -167,7 +145,7 @@ class _AuthorizedCall(Call):
         allowed: list[BatchOperation] = []
         for number, operation in enumerate(request.operations):
             try:
-                policy.authorize_operation(self._caller, operation)
+                policy.authorize_operation(self._authorization.caller, operation)
                 allowed.append(operation)
             except KvnodeError as error:
                 error.__traceback__ = None  # Its frames refer to this call, which would be a reference cycle.
@@ -176,43 +154,31 @@ class _AuthorizedCall(Call):
 
     def _remove_denied_leases(self, request: kv_pb2.RenewRequest) -> None:
         """Keep the leases that the caller may use, because the SDK renews unrelated leases in one call."""
-        caller = self._caller
+        caller = self._authorization.caller
         denied = [lease for lease in request.leases if not policy.may_use_lease(caller, lease)]
         if 0 < len(denied) < len(request.leases):
             self._authorizer.audit_denial(policy.denied(caller, f"renew lease {denied[0]}"), self.peer)
             request.leases[:] = [lease for lease in request.leases if policy.may_use_lease(caller, lease)]
             self._denied_leases = denied
 
-    def reauthorize(self) -> None:
-        """End the call with an error if its caller is no longer allowed to make it."""
-        try:
-            if not self.is_done:
-                self._authorize_again()
-        except KvnodeError as error:
-            self._call.last_check = None
-            self._call.fail(self._authorizer.audit_denial(error, self.peer))
-            self._on_cancelled()
-
-    def _authorize_again(self) -> None:
-        call = self._call
-        self._map = self._authenticator.map
-        self._caller = self._authorizer.reauthorize(
-            self._caller, call.connection, call.metadata, call.peer, self._request
-        )
+    def _on_permission_lost(self, error: KvnodeError) -> None:
+        self._call.last_check = None
+        self._call.fail(self._authorizer.audit_denial(error, self.peer))
+        self._on_cancelled()
 
     def _on_cancelled(self) -> None:
         self._call.last_check = None
-        self._close("CANCELLED")
+        self._authorization.close("CANCELLED")
         self.cancel()
 
     def send_response(self, response: bytes, trailers: Trailers) -> None:
         """Pass the response on. The transport has it checked at the moment of sending."""
-        self._close("OK")
+        self._authorization.close("OK")
         self._call.respond(response, trailers)
 
     def send_error(self, error: KvnodeError, trailers: Trailers) -> None:
         """Pass the error on, which is checked too, because it may disclose a revision or a value."""
-        self._close(outcome_of(error)[1])
+        self._authorization.close(outcome_of(error)[1])
         self._call.fail(error, trailers)
 
     def release_when_sent(self, claim: Claim) -> None:
@@ -221,10 +187,8 @@ class _AuthorizedCall(Call):
 
     def _check_outcome(self, outcome: bytes | KvnodeError) -> bytes | KvnodeError:
         """Return the outcome if the caller may still see it, and otherwise the error to send."""
-        authenticator = self._authenticator
         try:
-            if authenticator.map is not self._map or authenticator.wall_clock() >= self.expires:
-                self._authorize_again()
+            self._authorization.check_if_outdated()
             return self._adjusted(outcome) if isinstance(outcome, bytes) else outcome
         except KvnodeError as error:
             return self._authorizer.audit_denial(error, self.peer)
@@ -241,13 +205,9 @@ class _AuthorizedCall(Call):
             return response + denied
         if type(self._request) is kv_pb2.OperationRequest:
             key = kv_pb2.OperationResponse.FromString(response).key
-            if key and not key.startswith(self._caller.permissions.read):
+            caller = self._authorization.caller
+            if key and not key.startswith(caller.permissions.read):
                 raise policy.denied(
-                    self._caller, "see the status of this operation: it lacks read permission for the key"
+                    caller, "see the status of this operation: it lacks read permission for the key"
                 )
         return response
-
-    def _close(self, outcome: str) -> None:
-        self._authenticator.active_calls.remove(self)
-        if self._description is not None:
-            self._authorizer.audit(self._caller, self.peer, self._description, outcome)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from .mutant import Change, Mutant
 
-KV_GUARD = "kvnode.api.auth.kv_guard"
+AUTHORIZATION = "kvnode.api.auth.authorization"
+AUTHORIZE_AGAIN = "        try:\n            self.caller = self._authorizer.reauthorize(\n"
 OWNERSHIP = "kvnode.api.auth.ownership"
 
 MUTANTS = (
@@ -15,12 +16,11 @@ MUTANTS = (
         (
             Change("kvnode.api.auth.interceptor", "if self._authorizer.runs_to_completion:", "if True:"),
             Change(
-                KV_GUARD,
-                "        self._caller = self._authorizer.reauthorize(\n",
+                AUTHORIZATION,
+                AUTHORIZE_AGAIN,
                 "        from kvnode.api.methods import may_write\n"
-                "        if not may_write(self._request):\n"
-                "            return\n"
-                "        self._caller = self._authorizer.reauthorize(\n",
+                "        if self._request is not None and not may_write(self._request):\n"
+                "            return\n" + AUTHORIZE_AGAIN,
             ),
         ),
     ),
@@ -37,12 +37,11 @@ MUTANTS = (
         ("access",),
         (
             Change(
-                KV_GUARD,
-                "        self._caller = self._authorizer.reauthorize(\n",
+                AUTHORIZATION,
+                AUTHORIZE_AGAIN,
                 "        from kvnode.api.methods import may_write\n"
                 "        if may_write(self._request):\n"
-                "            return\n"
-                "        self._caller = self._authorizer.reauthorize(\n",
+                "            return\n" + AUTHORIZE_AGAIN,
             ),
         ),
     ),

@@ -179,7 +179,7 @@ MUTANTS = (
         "etcd-watch-outlives-its-token",
         "A running etcd watch continues after its user has lost the permission.",
         ("keyspace-access",),
-        (Change(WATCH, "with call:", "if call:"), Change(WATCH, "call.check_if_outdated()", "pass")),
+        (Change(WATCH, "with call:", "if call:"), Change(WATCH, "authorization.check_if_outdated()", "pass")),
     ),
     _mutant(
         "etcd-leases-have-no-owner",

@@ -11,11 +11,14 @@ import pytest
 
 from kvapi.v1 import etcd_pb2 as pb
 from kvapi.v1 import keyspaces_pb2, keyspaces_pb2_grpc
+from kvapi.v1.access_pb2 import AccessRules, ChangeAccessRequest
+from kvapi.v1.members_pb2 import ClusterMap
 from kvclient import AsyncClient
 from kvnode import limits
 from kvnode.etcd.handlers import Handlers
 from kvnode.etcd.session import member_id
 from kvnode.observability.recorder import LONG_POLL
+from kvnode.security import rbac
 from kvnode.types import STRONG
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.etcd.caller import ALL, NAME, Caller, EtcdError, create, keyspace_on
@@ -239,6 +242,28 @@ async def test_large_revision_is_split_only_for_a_watch_that_allows_it(
     assert len((await whole.next()).events) == 3
     parts = [await split.next(), await split.next()]
     assert [(len(part.events), part.fragment) for part in parts] == [(2, True), (1, False)]
+
+
+@on_simulated_cluster()
+async def test_a_slow_observer_gets_no_fetched_value_after_it_has_lost_its_permission(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    etcd = await create(cluster)
+    leader = (await etcd.call("Campaign", name=b"e", value=b"1")).leader
+    observer = etcd.responses("Observe", name=b"e")
+    observer.is_reading.clear()
+    assert (await observer.next()).kv.value == b"1"
+    for value in (b"2", b"3"):
+        await etcd.call("Proclaim", leader=leader, value=value)
+    observer.is_reading.set()  # The node fetches both values, and sends the first.
+    observer.is_reading.clear()
+    assert (await observer.next()).kv.value == b"2"
+    first_user = ChangeAccessRequest(set_user={"name": f"{NAME}/a", "roles": ["admin"]})
+    rules = rbac.apply_change(AccessRules(), first_user, 0)
+    etcd._backend.authenticator.apply_cluster_map(ClusterMap(access=rules))
+    observer.is_reading.set()
+    with pytest.raises(EtcdError, match="user name is empty"):
+        await observer.next()
 
 
 @on_simulated_cluster()
