@@ -9,6 +9,9 @@ from typing import Final
 
 from kvcommon import keyspaces
 
+FROZEN_LOGS_CHECKSUM: Final = 0x2AED573F
+"""The CRC-32 of the newest `effects.txt` in tests/frozen/. It stands for the rules that are not constants."""
+
 # ---- keys and time -----------------------------------------------------------------------------------------
 
 KEY_SIZE_BYTES_MAX: Final = 4 * 1024
@@ -103,8 +106,6 @@ READ_LOCKS_LISTED_MAX: Final = 128
 
 # ---- leases and expiry -------------------------------------------------------------------------------------
 
-LEASES_PER_SHARD_MAX: Final = 200_000
-"""The leases of one shard, which are all kept in memory. Exceeding this gives OVERLOADED."""
 EXPIRE_MAX = 256
 """The leases and keys that one log entry expires. This bounds the time to apply the entry."""
 OVERDUE_MS: Final = 200

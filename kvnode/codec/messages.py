@@ -31,18 +31,15 @@ from kvnode.codec.protobuf import Reader, UnusualEncoding
 class TraceContext(protobuf.Message):
     """The message `kvapi.v1.TraceContext`."""
 
-    __slots__ = ("traceparent", "tracestate")
+    __slots__ = ("traceparent",)
 
-    def __init__(self, *, traceparent: str = "", tracestate: str = "") -> None:
+    def __init__(self, *, traceparent: str = "") -> None:
         self.traceparent = traceparent
-        self.tracestate = tracestate
 
     def encode(self) -> bytes:
         out = BytesWriter()
         if self.traceparent:
             protobuf.write_text(out, 1, self.traceparent)
-        if self.tracestate:
-            protobuf.write_text(out, 2, self.tracestate)
         return out.getvalue()
 
     @staticmethod
@@ -62,8 +59,6 @@ class TraceContext(protobuf.Message):
             tag = reader.tag()
             if tag == 10:
                 decoded.traceparent = reader.text()
-            elif tag == 18:
-                decoded.tracestate = reader.text()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -82,6 +77,7 @@ class Message(protobuf.Message):
         "id",
         "map_epoch",
         "protocol_version",
+        "rules_digest",
         "sent_at",
         "to_node",
         "trace",
@@ -103,6 +99,7 @@ class Message(protobuf.Message):
         from_incarnation: int = 0,
         from_uid: str = "",
         history: int = 0,
+        rules_digest: int = 0,
         map_epoch: int = 0,
     ) -> None:
         self.id = id
@@ -116,6 +113,7 @@ class Message(protobuf.Message):
         self.from_incarnation = from_incarnation
         self.from_uid = from_uid
         self.history = history
+        self.rules_digest = rules_digest
         self.map_epoch = map_epoch
 
     def encode(self) -> bytes:
@@ -142,6 +140,8 @@ class Message(protobuf.Message):
             protobuf.write_text(out, 10, self.from_uid)
         if self.history:
             protobuf.write_fixed64(out, 11, self.history)
+        if self.rules_digest:
+            protobuf.write_uint32(out, 12, self.rules_digest)
         if self.map_epoch:
             protobuf.write_uint64(out, 30, self.map_epoch)
         return out.getvalue()
@@ -183,6 +183,8 @@ class Message(protobuf.Message):
                 decoded.from_uid = reader.text()
             elif tag == 89:
                 decoded.history = reader.fixed64()
+            elif tag == 96:
+                decoded.rules_digest = reader.uint32()
             elif tag == 240:
                 decoded.map_epoch = reader.uint64()
             else:
@@ -8100,13 +8102,12 @@ class ReadIndexRequest(protobuf.Message):
 class ReadIndexResponse(protobuf.Message):
     """The message `kvapi.v1.ReadIndexResponse`."""
 
-    __slots__ = ("index", "message", "term")
+    __slots__ = ("index", "message")
     MESSAGE_FIELD: Final = 1
 
-    def __init__(self, *, message: Message | None = None, index: int = 0, term: int = 0) -> None:
+    def __init__(self, *, message: Message | None = None, index: int = 0) -> None:
         self.message = message
         self.index = index
-        self.term = term
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -8114,8 +8115,6 @@ class ReadIndexResponse(protobuf.Message):
             protobuf.write_blob(out, 1, self.message.encode())
         if self.index:
             protobuf.write_uint64(out, 2, self.index)
-        if self.term:
-            protobuf.write_uint64(out, 3, self.term)
         return out.getvalue()
 
     @staticmethod
@@ -8137,8 +8136,6 @@ class ReadIndexResponse(protobuf.Message):
                 decoded.message = Message.read(reader, reader.enter())
             elif tag == 16:
                 decoded.index = reader.uint64()
-            elif tag == 24:
-                decoded.term = reader.uint64()
             else:
                 raise UnusualEncoding
         reader.leave(end)

@@ -250,14 +250,15 @@ class Proposer:
 
 def _admit_lease(replica: Replica, command: Command) -> None:
     """Raise `Overloaded` if the shard has no room for the command's lease, and complete the command."""
-    if command.grant is None:
+    is_etcd_grant = command.keyspace is not None and command.keyspace.lease_grant is not None
+    if command.grant is None and not is_etcd_grant:
         transact = command.transact
         if transact is None or transact.part is None or not new_leases(transact.part.then):
             return
         transact.shard = replica.shard
         transact.clock_drift_ppm_max = math.ceil(replica.raft.settings.clock_drift_max * 1e6)
     count = len(replica.machine.expiry.leases.active) + 1
-    limits.admit(count, rules.LEASES_PER_SHARD_MAX, "leases are active", shard=replica.shard)
+    limits.admit(count, limits.LEASES_PER_SHARD_MAX, "leases are active", shard=replica.shard)
 
 
 def _native_writes(command: Command) -> list[bytes]:
