@@ -148,7 +148,7 @@ async def test_room_that_waiting_streams_are_granted_does_not_make_other_streams
 
     def send_error(connection: str) -> None:
         stream = watches.stream("", connection, GrpcioSender(asyncio.Future()))
-        stream.responses().add_done_callback(lambda _: served.append(connection))
+        stream.output.responses().add_done_callback(lambda _: served.append(connection))
         stream.end(1, Overloaded("a small response"))
 
     unread = fill(watches.responses, MANY)
