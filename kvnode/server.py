@@ -129,6 +129,7 @@ def build_cluster_service(node: Node, authenticator: Authenticator, metrics: Met
             own_member=topology.own_member,
             shard_map=core.shard_map,
             detector=core.detector,
+            gossiped_record=node.peers.liveness.gossip.record_of,
             driver=storage.driver,
             disk=env.disk,
             wal=core.wal,

@@ -369,9 +369,7 @@ def build_peers(
         deadlines=deadlines,
         relay=Relay(transport, headers, deadlines, env.loop, fetch_map),
         liveness=liveness,
-        status_publisher=StatusPublisher(
-            driver, core.detector, liveness.gossip, storage.status, in_flight=lambda: serving().kv.in_flight
-        ),
+        status_publisher=StatusPublisher(driver, core.detector, liveness.gossip, storage.status),
         heartbeats=heartbeats,
         snapshots=snapshots,
         outbox=outbox,
@@ -422,8 +420,6 @@ def _build_liveness(core: Core, storage: Storage, headers: PeerHeaders, transpor
     config = core.config
     member = gossip_pb2.MemberRecord(
         name=core.me.node,
-        address=config.node.advertise,
-        uid=core.identity.uid,
         incarnation=core.me.incarnation,
         state=message_pb2.NODE_STATE_RECOVERING,
     )

@@ -35,6 +35,7 @@ breaking:
     # Only nodes use these messages, so a field may be deleted if its name and number are reserved.
     FIELD_NO_DELETE:
       - kvapi/v1/failure_detection.proto
+      - kvapi/v1/gossip.proto
       - kvapi/v1/members.proto
       - kvapi/v1/message.proto
       - kvapi/v1/replication.proto

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from kvapi.v1 import cluster_pb2
+from kvapi.v1 import cluster_pb2, gossip_pb2
 from kvcommon import portable
 from kvcommon.credential_expiry import Urgency
 from kvnode import __version__, is_compiled
@@ -39,6 +39,7 @@ class StatusHandlers:
     own_member: Callable[[], cluster_pb2.Member]
     shard_map: ShardMap
     detector: FailureDetector
+    gossiped_record: Callable[[NodeName], gossip_pb2.MemberRecord | None]
     driver: Driver
     disk: Disk
     wal: Wal
@@ -64,6 +65,21 @@ class StatusHandlers:
             if reachability.cannot_call(name, self.loop.time())
         }
 
+    def _gossiped_peers(self) -> dict[NodeName, cluster_pb2.GossipedPeer]:
+        reachability = self.detector.reachability
+        reached_by_others = reachability.reached_only_by_others(self.loop.time())
+        peers: dict[NodeName, cluster_pb2.GossipedPeer] = {}
+        for name in reachability.links:
+            record = self.gossiped_record(name)
+            if record is None:
+                continue
+            # A stopped member's record keeps its last state, so the state counts only while it is reached.
+            if name in reached_by_others:
+                peers[name] = cluster_pb2.GossipedPeer(suspected_by=record.suspected_by, state=record.state)
+            elif record.suspected_by:
+                peers[name] = cluster_pb2.GossipedPeer(suspected_by=record.suspected_by)
+        return peers
+
     async def status(self, request: cluster_pb2.StatusRequest) -> cluster_pb2.StatusResponse:
         """Return the status of this node."""
         tls = self.authenticator.tls
@@ -73,6 +89,7 @@ class StatusHandlers:
             node=self.own_member(),
             unreachable_peers=self._unreachable_peers(),
             broken_links=self.detector.reachability.broken_peers(self.loop.time()),
+            gossiped_peers=self._gossiped_peers(),
             etcd_ports=self.etcd_ports,
             accepts_anonymous=tls is None or self.authenticator.settings.tls_mode != "require",
             version=__version__,

@@ -299,7 +299,10 @@ class FailureDetection(Section):
 
 
 class Gossip(Section):
-    """Gossip of node states. An update reaches all nodes in about log(nodes) / log(fanout + 1) intervals."""
+    """Gossip of node states and suspicions, which only `kvctl status` shows.
+
+    An update reaches all nodes in about log(nodes) / log(fanout + 1) intervals.
+    """
 
     interval_ms: Milliseconds = 1000
     """The time between gossip rounds. Each node sends fanout * 1000 / interval messages per second."""

@@ -1,6 +1,7 @@
 """Runs the failure detector and gossip, and records changes of node state and leadership in the event log.
 
-The results are used to choose routes and to start elections early. No guarantee depends on their accuracy.
+The detector's results are used to choose routes and to start elections early. No guarantee depends on their
+accuracy. The results of gossip are only shown to operators.
 """
 
 from __future__ import annotations
@@ -143,13 +144,12 @@ class Liveness(Subsystem):
 
 @dataclass(frozen=True)
 class StatusPublisher(Subsystem):
-    """Passes this node's own state and load to the failure detector and to gossip."""
+    """Passes this node's own state to the failure detector and to gossip."""
 
     driver: Driver
     detector: FailureDetector
     gossip: Gossip
     status: NodeStatus
-    in_flight: Callable[[], int]
 
     def start(self) -> None:
         """Record the initial state, so that an incarnation's first event is about the node itself."""
@@ -161,5 +161,4 @@ class StatusPublisher(Subsystem):
 
     def every_second(self) -> None:
         """Update the node's gossip record."""
-        leads = sum(replica.is_leader for replica in self.driver.replicas.values())
-        self.gossip.update_self(state=self.status.state(), leads=leads, in_flight=self.in_flight())
+        self.gossip.update_self(self.status.state())

@@ -54,6 +54,14 @@ parts = messages(
         "key": keys,
     },
 )
+gossip_records = st.builds(
+    lambda version, **fields: gossip_pb2.MemberRecord(
+        version=version, suspected_by="n1" * (version % 2), state=message_pb2.NODE_STATE_ACTIVE, **fields
+    ),
+    name=st.sampled_from(NODES) | names,
+    incarnation=terms,
+    version=terms,
+)
 plausible = {
     "Message": st.just(message_pb2.Message()),
     "term": terms,
@@ -75,6 +83,7 @@ plausible = {
     "TransactionId.id": st.sampled_from((b"i" * 16, b"j" * 16)),
     "TransactionId.start": terms,
     "TransactionPart": parts,
+    "MemberRecord": gossip_records,
     "key": keys,
     "shard": st.integers(0, 1),
     "anchor": st.integers(0, 1),

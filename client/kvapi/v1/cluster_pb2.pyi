@@ -177,8 +177,16 @@ class EtcdPortStatus(_message.Message):
     requires_certificate: bool
     def __init__(self, address: _Optional[str] = ..., access: _Optional[str] = ..., requires_certificate: bool = ...) -> None: ...
 
+class GossipedPeer(_message.Message):
+    __slots__ = ("suspected_by", "state")
+    SUSPECTED_BY_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    suspected_by: str
+    state: _message_pb2.NodeState
+    def __init__(self, suspected_by: _Optional[str] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ...) -> None: ...
+
 class StatusResponse(_message.Message):
-    __slots__ = ("node", "unreachable_peers", "broken_links", "etcd_ports", "accepts_anonymous", "version", "uptime_ms", "shards", "log_size_bytes", "store_size_bytes", "free_bytes", "memory_bytes", "out_of_space", "transport", "certificate_expires_s", "damaged_shards", "restoring", "split_restore", "certificate_warning", "certificate_critical", "store_used_bytes", "store_limit_bytes", "store_full", "compaction", "compiled", "snapshots")
+    __slots__ = ("node", "unreachable_peers", "broken_links", "gossiped_peers", "etcd_ports", "accepts_anonymous", "version", "uptime_ms", "shards", "log_size_bytes", "store_size_bytes", "free_bytes", "memory_bytes", "out_of_space", "transport", "certificate_expires_s", "damaged_shards", "restoring", "split_restore", "certificate_warning", "certificate_critical", "store_used_bytes", "store_limit_bytes", "store_full", "compaction", "compiled", "snapshots")
     class UnreachablePeersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -186,6 +194,13 @@ class StatusResponse(_message.Message):
         key: str
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class GossipedPeersEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: GossipedPeer
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[_Union[GossipedPeer, _Mapping]] = ...) -> None: ...
     class EtcdPortsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -196,6 +211,7 @@ class StatusResponse(_message.Message):
     NODE_FIELD_NUMBER: _ClassVar[int]
     UNREACHABLE_PEERS_FIELD_NUMBER: _ClassVar[int]
     BROKEN_LINKS_FIELD_NUMBER: _ClassVar[int]
+    GOSSIPED_PEERS_FIELD_NUMBER: _ClassVar[int]
     ETCD_PORTS_FIELD_NUMBER: _ClassVar[int]
     ACCEPTS_ANONYMOUS_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -222,6 +238,7 @@ class StatusResponse(_message.Message):
     node: Member
     unreachable_peers: _containers.ScalarMap[str, str]
     broken_links: _containers.RepeatedScalarFieldContainer[str]
+    gossiped_peers: _containers.MessageMap[str, GossipedPeer]
     etcd_ports: _containers.MessageMap[str, EtcdPortStatus]
     accepts_anonymous: bool
     version: str
@@ -245,7 +262,7 @@ class StatusResponse(_message.Message):
     compaction: CompactionStatus
     compiled: bool
     snapshots: _containers.RepeatedCompositeFieldContainer[SnapshotStatus]
-    def __init__(self, node: _Optional[_Union[Member, _Mapping]] = ..., unreachable_peers: _Optional[_Mapping[str, str]] = ..., broken_links: _Optional[_Iterable[str]] = ..., etcd_ports: _Optional[_Mapping[str, EtcdPortStatus]] = ..., accepts_anonymous: bool = ..., version: _Optional[str] = ..., uptime_ms: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., log_size_bytes: _Optional[int] = ..., store_size_bytes: _Optional[int] = ..., free_bytes: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., out_of_space: bool = ..., transport: _Optional[str] = ..., certificate_expires_s: _Optional[int] = ..., damaged_shards: _Optional[_Iterable[int]] = ..., restoring: bool = ..., split_restore: _Optional[str] = ..., certificate_warning: _Optional[str] = ..., certificate_critical: bool = ..., store_used_bytes: _Optional[int] = ..., store_limit_bytes: _Optional[int] = ..., store_full: bool = ..., compaction: _Optional[_Union[CompactionStatus, _Mapping]] = ..., compiled: bool = ..., snapshots: _Optional[_Iterable[_Union[SnapshotStatus, _Mapping]]] = ...) -> None: ...
+    def __init__(self, node: _Optional[_Union[Member, _Mapping]] = ..., unreachable_peers: _Optional[_Mapping[str, str]] = ..., broken_links: _Optional[_Iterable[str]] = ..., gossiped_peers: _Optional[_Mapping[str, GossipedPeer]] = ..., etcd_ports: _Optional[_Mapping[str, EtcdPortStatus]] = ..., accepts_anonymous: bool = ..., version: _Optional[str] = ..., uptime_ms: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., log_size_bytes: _Optional[int] = ..., store_size_bytes: _Optional[int] = ..., free_bytes: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., out_of_space: bool = ..., transport: _Optional[str] = ..., certificate_expires_s: _Optional[int] = ..., damaged_shards: _Optional[_Iterable[int]] = ..., restoring: bool = ..., split_restore: _Optional[str] = ..., certificate_warning: _Optional[str] = ..., certificate_critical: bool = ..., store_used_bytes: _Optional[int] = ..., store_limit_bytes: _Optional[int] = ..., store_full: bool = ..., compaction: _Optional[_Union[CompactionStatus, _Mapping]] = ..., compiled: bool = ..., snapshots: _Optional[_Iterable[_Union[SnapshotStatus, _Mapping]]] = ...) -> None: ...
 
 class SnapshotStatus(_message.Message):
     __slots__ = ("shard", "follower", "sent_rows", "total_rows", "sent_bytes", "elapsed_ms", "remaining_ms", "installing", "waiting", "queued")

@@ -15,7 +15,7 @@ _sym_db = _symbol_database.Default()
 from kvapi.v1 import message_pb2 as kvapi_dot_v1_dot_message__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15kvapi/v1/gossip.proto\x12\x08kvapi.v1\x1a\x16kvapi/v1/message.proto\"\xbc\x01\n\x0cMemberRecord\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0b\n\x03uid\x18\x03 \x01(\t\x12\x13\n\x0bincarnation\x18\x04 \x01(\x04\x12\x0f\n\x07version\x18\x05 \x01(\x04\x12\"\n\x05state\x18\x06 \x01(\x0e\x32\x13.kvapi.v1.NodeState\x12\r\n\x05leads\x18\x07 \x01(\r\x12\x11\n\tin_flight\x18\x08 \x01(\r\x12\x14\n\x0csuspected_by\x18\t \x01(\t\"B\n\x0cMemberDigest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\x04\x12\x0f\n\x07version\x18\x03 \x01(\x04\"\x87\x01\n\x0f\x45xchangeRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\'\n\x07\x64igests\x18\x02 \x03(\x0b\x32\x16.kvapi.v1.MemberDigest\x12\'\n\x07records\x18\x03 \x03(\x0b\x32\x16.kvapi.v1.MemberRecord\"o\n\x10\x45xchangeResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\'\n\x07records\x18\x02 \x03(\x0b\x32\x16.kvapi.v1.MemberRecord\x12\x0e\n\x06wanted\x18\x03 \x03(\t2K\n\x06Gossip\x12\x41\n\x08\x45xchange\x12\x19.kvapi.v1.ExchangeRequest\x1a\x1a.kvapi.v1.ExchangeResponseB,\n\x0fkvnode.kvapi.v1P\x01Z\x17kvnode/kvapi/v1;kvapiv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15kvapi/v1/gossip.proto\x12\x08kvapi.v1\x1a\x16kvapi/v1/message.proto\"\xb4\x01\n\x0cMemberRecord\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x04 \x01(\x04\x12\x0f\n\x07version\x18\x05 \x01(\x04\x12\"\n\x05state\x18\x06 \x01(\x0e\x32\x13.kvapi.v1.NodeState\x12\x14\n\x0csuspected_by\x18\t \x01(\tJ\x04\x08\x02\x10\x03J\x04\x08\x03\x10\x04J\x04\x08\x07\x10\x08J\x04\x08\x08\x10\tR\x07\x61\x64\x64ressR\x03uidR\x05leadsR\tin_flight\"B\n\x0cMemberDigest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\x04\x12\x0f\n\x07version\x18\x03 \x01(\x04\"\x87\x01\n\x0f\x45xchangeRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\'\n\x07\x64igests\x18\x02 \x03(\x0b\x32\x16.kvapi.v1.MemberDigest\x12\'\n\x07records\x18\x03 \x03(\x0b\x32\x16.kvapi.v1.MemberRecord\"o\n\x10\x45xchangeResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\'\n\x07records\x18\x02 \x03(\x0b\x32\x16.kvapi.v1.MemberRecord\x12\x0e\n\x06wanted\x18\x03 \x03(\t2K\n\x06Gossip\x12\x41\n\x08\x45xchange\x12\x19.kvapi.v1.ExchangeRequest\x1a\x1a.kvapi.v1.ExchangeResponseB,\n\x0fkvnode.kvapi.v1P\x01Z\x17kvnode/kvapi/v1;kvapiv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -24,13 +24,13 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['DESCRIPTOR']._options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\017kvnode.kvapi.v1P\001Z\027kvnode/kvapi/v1;kvapiv1'
   _globals['_MEMBERRECORD']._serialized_start=60
-  _globals['_MEMBERRECORD']._serialized_end=248
-  _globals['_MEMBERDIGEST']._serialized_start=250
-  _globals['_MEMBERDIGEST']._serialized_end=316
-  _globals['_EXCHANGEREQUEST']._serialized_start=319
-  _globals['_EXCHANGEREQUEST']._serialized_end=454
-  _globals['_EXCHANGERESPONSE']._serialized_start=456
-  _globals['_EXCHANGERESPONSE']._serialized_end=567
-  _globals['_GOSSIP']._serialized_start=569
-  _globals['_GOSSIP']._serialized_end=644
+  _globals['_MEMBERRECORD']._serialized_end=240
+  _globals['_MEMBERDIGEST']._serialized_start=242
+  _globals['_MEMBERDIGEST']._serialized_end=308
+  _globals['_EXCHANGEREQUEST']._serialized_start=311
+  _globals['_EXCHANGEREQUEST']._serialized_end=446
+  _globals['_EXCHANGERESPONSE']._serialized_start=448
+  _globals['_EXCHANGERESPONSE']._serialized_end=559
+  _globals['_GOSSIP']._serialized_start=561
+  _globals['_GOSSIP']._serialized_end=636
 # @@protoc_insertion_point(module_scope)

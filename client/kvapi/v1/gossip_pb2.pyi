@@ -7,26 +7,18 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class MemberRecord(_message.Message):
-    __slots__ = ("name", "address", "uid", "incarnation", "version", "state", "leads", "in_flight", "suspected_by")
+    __slots__ = ("name", "incarnation", "version", "state", "suspected_by")
     NAME_FIELD_NUMBER: _ClassVar[int]
-    ADDRESS_FIELD_NUMBER: _ClassVar[int]
-    UID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
-    LEADS_FIELD_NUMBER: _ClassVar[int]
-    IN_FLIGHT_FIELD_NUMBER: _ClassVar[int]
     SUSPECTED_BY_FIELD_NUMBER: _ClassVar[int]
     name: str
-    address: str
-    uid: str
     incarnation: int
     version: int
     state: _message_pb2.NodeState
-    leads: int
-    in_flight: int
     suspected_by: str
-    def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., uid: _Optional[str] = ..., incarnation: _Optional[int] = ..., version: _Optional[int] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., leads: _Optional[int] = ..., in_flight: _Optional[int] = ..., suspected_by: _Optional[str] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., incarnation: _Optional[int] = ..., version: _Optional[int] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., suspected_by: _Optional[str] = ...) -> None: ...
 
 class MemberDigest(_message.Message):
     __slots__ = ("name", "incarnation", "version")

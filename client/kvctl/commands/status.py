@@ -50,6 +50,7 @@ def status(
             nodes_table(nodes),
             *failure_notes({member.name: response for member, response in nodes.items()}),
             *(degraded_text(status.node) for status in successes(nodes).values() if status.node.degraded),
+            *gossip_notes(nodes),
             *interpreted_notes(nodes),
         ]
         if any(status.snapshots for status in successes(nodes).values()):
@@ -100,6 +101,26 @@ def nodes_table(nodes: Nodes) -> Table:
 def build_text(status: cluster_pb2.StatusResponse) -> str:
     """Return the suffix of a version that says whether the node is compiled, if the node reports that."""
     return (" compiled" if status.compiled else " interpreted") if status.HasField("compiled") else ""
+
+
+def gossip_notes(nodes: Nodes) -> list[str]:
+    """Return a note for each member that is suspected, or whose state kvctl knows only through gossip."""
+    from kvapi.v1 import message_pb2
+
+    statuses = successes(nodes).values()
+    notes = []
+    for (name, _), response in nodes.items():
+        reports = [status.gossiped_peers[name] for status in statuses if name in status.gossiped_peers]
+        states = {enum_name(message_pb2.NodeState, report.state) for report in reports if report.state}
+        suspecting = {report.suspected_by for report in reports if report.suspected_by}
+        facts = []
+        if states and isinstance(response, CliError):
+            facts.append(" or ".join(sorted(states)))
+        if suspecting:
+            facts.append(f"suspected by {', '.join(sorted(suspecting))}")
+        if facts:
+            notes.append(f"according to gossip, {name} is {' and '.join(facts)}")
+    return notes
 
 
 def interpreted_notes(nodes: Nodes) -> list[str]:

@@ -8,11 +8,14 @@ well-formed message is true.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any, Final
 
-from kvapi.v1 import election_pb2, members_pb2, replication_pb2
+from kvapi.v1 import election_pb2, gossip_pb2, members_pb2, replication_pb2
+from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NODE_STATE_INACTIVE, NODE_STATE_RECOVERING
 from kvcommon.addresses import InvalidAddress, host_and_port
+from kvcommon.member_names import SEPARATOR
 from kvnode import limits, rules
 from kvnode.api.validation import kv, lease, txn
 from kvnode.codec.messages import (
@@ -39,6 +42,7 @@ from kvnode.types import NodeName, Shard
 
 NAME_SIZE_MAX: Final = 80
 """The maximum length of a member's name, which is a node name and the number of its data directory."""
+_MEMBER_NAME: Final = re.compile(rf"{limits.NODE_NAME}({SEPARATOR}[0-9]{{1,16}})?")
 
 
 class PeerValidator:
@@ -61,6 +65,7 @@ class PeerValidator:
             TransactionStatusRequest: lambda request: _check_start(request.transaction),
             members_pb2.JoinRequest: self._introduction,
             members_pb2.ChangeRequest: self._change,
+            gossip_pb2.ExchangeRequest: _check_gossip,
         }
         self._responses: dict[type, Callable[[Any], None]] = {
             HeartbeatResponse: self._heartbeat_response,
@@ -70,6 +75,7 @@ class PeerValidator:
             AppendResponse: self._append_response,
             replication_pb2.ReplicateEventualResponse: self._eventual_response,
             members_pb2.JoinResponse: self._introduction,
+            gossip_pb2.ExchangeResponse: _check_gossip,
         }
 
     def check_request(self, request: Any) -> None:
@@ -318,6 +324,22 @@ class PeerValidator:
             or len(early.response) > limits.EARLY_COMMIT_RESPONSE_SIZE_BYTES_MAX
         ):
             raise InvalidRequest("early", "needs a commit, an existing anchor and a small response")
+
+
+def _check_gossip(message: gossip_pb2.ExchangeRequest | gossip_pb2.ExchangeResponse) -> None:
+    """Check the fields that spread to all nodes, and from there to operators' terminals."""
+    for number, record in enumerate(message.records):
+        path = f"records[{number}]"
+        if record.state not in (NODE_STATE_ACTIVE, NODE_STATE_RECOVERING, NODE_STATE_INACTIVE):
+            raise InvalidRequest(f"{path}.state", f"no member reports the state {record.state} for itself")
+        # Only the form is checked, because this node's map may not have the suspecting member.
+        if record.suspected_by and not _MEMBER_NAME.fullmatch(record.suspected_by):
+            raise InvalidRequest(f"{path}.suspected_by", f"{record.suspected_by[:64]!r} is not a member name")
+        # A member would not refute a suspicion that has the version of its own record.
+        if bool(record.suspected_by) != (record.version % 2 == 1):
+            raise InvalidRequest(
+                f"{path}.version", f"is {record.version}, but must be odd for a suspicion and even otherwise"
+            )
 
 
 def _check_outcome(transaction: TransactionId | None, committed_at: int) -> None:

@@ -1,4 +1,4 @@
-"""The gossip protocol, which spreads each member's state and load (docs/protocols/gossip.md)."""
+"""The gossip protocol, which spreads members' states and suspicions (docs/protocols/gossip.md)."""
 
 from kvnode.protocol.gossip.gossip import Gossip
 from kvnode.protocol.gossip.record import merge

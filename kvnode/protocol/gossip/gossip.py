@@ -1,7 +1,7 @@
-"""Push-pull gossip of member records: each member's address, state, load and suspicion.
+"""Push-pull gossip of member records: each member's state, and who suspects it.
 
-This module does no I/O and reads no clock. Gossip is delayed, second-hand and possibly wrong, so it never
-grants a vote, a lease or a commit.
+This module does no I/O and reads no clock. Gossip is delayed, second-hand and possibly wrong, so only
+`Cluster.Status` reads the records. They must never influence a vote, a lease, a commit or a route.
 
 Each round pushes the recently changed records, with digests of all records, to `fanout` peers. A peer
 responds with its newer records and requests those that it lacks, which are sent at once (Demers et al.,
@@ -36,8 +36,6 @@ IDLE_FACTOR: Final = 5
 """Without updates to push, the interval between rounds is this many times longer and the fanout is 1."""
 JITTER: Final = 0.1
 """The jitter as a fraction of the interval, so that nodes that start together do not stay synchronized."""
-IN_FLIGHT_STEP_MIN: Final = 8
-"""A change of load is published only if it exceeds both this and half of the last published value."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,8 +51,7 @@ class GossipActions:
 class Gossip:
     """The gossip state of one node. Records of nodes that are not in `peers` are ignored.
 
-    `me` is this node's initial record, with its name, address, uid, incarnation and state. Its version is
-    assigned here.
+    `me` is this node's initial record, with its name, incarnation and state. Its version is assigned here.
     """
 
     def __init__(
@@ -88,24 +85,17 @@ class Gossip:
         self._untried = [name for name in self._untried if name in members]
         self._schedule_push(self._me)
 
+    def record_of(self, name: NodeName) -> MemberRecord | None:
+        """Return a copy of the newest known record of a member, or None if there is none."""
+        return deepcopy(self._records.get(name))
+
     # Local updates.
 
-    def update_self(
-        self, state: NodeState | None = None, leads: int | None = None, in_flight: int | None = None
-    ) -> None:
-        """Update this node's record. None leaves a field unchanged, and small changes of load are ignored.
-
-        An update can make `step` due earlier.
-        """
+    def update_self(self, state: NodeState) -> None:
+        """Publish this node's state if it has changed, which can make `step` due earlier."""
         own = self._records[self._me]
-        new_state = own.state if state is None else state
-        new_leads = own.leads if leads is None else leads
-        new_in_flight = own.in_flight if in_flight is None else in_flight
-        load_changed = abs(new_in_flight - own.in_flight) > max(IN_FLIGHT_STEP_MIN, own.in_flight // 2)
-        if new_state != own.state or new_leads != own.leads or load_changed:
-            own.state = new_state
-            own.leads = new_leads
-            own.in_flight = new_in_flight
+        if state != own.state:
+            own.state = state
             self._publish(own.version)
 
     def report_suspicion(self, name: NodeName, suspected_by: NodeName) -> bool:

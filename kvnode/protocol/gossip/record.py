@@ -39,7 +39,7 @@ _SEVERITY: Final = {
     NODE_STATE_INACTIVE: 3,
     NODE_STATE_FAILED: 4,
 }
-_Rank = tuple[int, int, int, int, int, str, str, str, int, int]
+_Rank = tuple[int, int, int, int, str]
 
 
 def age(record: MemberRecord | MemberDigest) -> Age:
@@ -55,20 +55,14 @@ def digest(record: MemberRecord) -> MemberDigest:
 def _rank(record: MemberRecord) -> _Rank:
     """Return a record's rank in a total order. Every field takes part, so equal ranks mean equal records.
 
-    At the same version the more severe state wins, because avoiding a good node costs less than using a bad
-    one. The fields after the suspicion only break ties between records that no correct member produces.
+    The state only breaks ties between records that no correct member produces.
     """
     return (
         record.incarnation,
         record.version,
         _SEVERITY.get(record.state, len(_SEVERITY)),
         record.state,
-        int(bool(record.suspected_by)),
         record.suspected_by,
-        record.uid,
-        record.address,
-        record.leads,
-        record.in_flight,
     )
 
 

@@ -130,6 +130,29 @@ def test_status_names_the_nodes_that_are_not_compiled() -> None:
     assert interpreted_notes(nodes) == ["not compiled, and therefore up to three times slower: n2"]
 
 
+def test_status_notes_suspicions_and_the_gossiped_states_of_nodes_that_do_not_respond(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """n2 responds itself, so its gossiped state adds nothing."""
+    active = {"state": "NODE_STATE_ACTIVE"}
+    silent = CliError(ExitCode.UNAVAILABLE, "UNAVAILABLE", "no response")
+    responses = {
+        "n1": cluster_pb2.StatusResponse(
+            gossiped_peers={"n2": active, "n3": {"suspected_by": "n2"}, "n4": active}
+        ),
+        "n2": cluster_pb2.StatusResponse(gossiped_peers={"n3": {"suspected_by": "n2"}}),
+        "n3": silent,
+        "n4": silent,
+        "n5": silent,
+    }
+    nodes = {Member(name, "host:7401"): response for name, response in responses.items()}
+    monkeypatch.setattr(Admin, "statuses", lambda self: nodes)
+    assert run("status").out.splitlines()[1 + len(nodes) :] == [
+        "according to gossip, n3 is suspected by n2",
+        "according to gossip, n4 is ACTIVE",
+    ]
+
+
 def test_status_truncates_long_node_names_only_on_terminal() -> None:
     name = "kv-production-eu-central-1a-{}.storage.example.com"
     nodes = {

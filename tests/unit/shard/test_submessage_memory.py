@@ -21,7 +21,6 @@ from kvnode.runtime.durable_ring import NUMBER, DurableRing
 from kvnode.runtime.event_log import NODE_EVENTS
 from kvnode.shard.blocked_writes import BlockedWrites
 from kvnode.types import Origin
-from tests.support.gossip import known_record
 from tests.support.messages import to_generated
 
 MESSAGES = 100
@@ -74,15 +73,15 @@ def blocked_writes() -> Callable[[int], None]:
 
 def members() -> Callable[[int], None]:
     """Return a function that gossips one new member record in a large exchange."""
-    me = gossip_pb2.MemberRecord(name="me", address="h:1", incarnation=1)
+    me = gossip_pb2.MemberRecord(name="me", incarnation=1)
     gossip = Gossip(me, [f"n{number}" for number in range(MESSAGES + 1)], GossipSettings(), random.Random(1))
 
     def receive(number: int) -> None:
         exchange = gossip_pb2.ExchangeRequest()
-        exchange.records.add(name=f"n{number}", address="h:1", incarnation=1, version=1)
+        exchange.records.add(name=f"n{number}", incarnation=1, version=1)
         exchange.digests.add(name="x" * SIZE_BYTES)
         gossip.on_exchange(gossip_pb2.ExchangeRequest.FromString(exchange.SerializeToString()), 0.0)
-        assert known_record(gossip, f"n{number}") is not None
+        assert gossip.record_of(f"n{number}") is not None
 
     return receive
 

@@ -11,8 +11,10 @@ import pytest
 
 from kvapi.v1 import (
     election_pb2,
+    gossip_pb2,
     kv_pb2,
     members_pb2,
+    message_pb2,
     replication_pb2,
     two_phase_commit_pb2,
 )
@@ -182,3 +184,34 @@ def test_malformed_peer_response_is_rejected(answer: Any) -> None:
     """The responses have an unknown shard, an out-of-range term or index, or an invalid map."""
     with pytest.raises(InvalidRequest):
         make_validator().check_response(answer)
+
+
+def check_gossip(is_request: bool, **fields: Any) -> None:
+    """Check an exchange with a valid suspicion, in which the given fields are replaced."""
+    valid = {"name": "n2", "version": 3, "state": message_pb2.NODE_STATE_ACTIVE, "suspected_by": "n3"}
+    records = [gossip_pb2.MemberRecord(**{**valid, **fields})]
+    if is_request:
+        make_validator().check_request(gossip_pb2.ExchangeRequest(records=records))
+    else:
+        make_validator().check_response(gossip_pb2.ExchangeResponse(records=records))
+
+
+@pytest.mark.parametrize("is_request", [True, False])
+@pytest.mark.parametrize(
+    ("field", "fields"),
+    [
+        ("state", {"state": message_pb2.NODE_STATE_FAILED}),
+        ("state", {"state": 99}),
+        ("suspected_by", {"suspected_by": "n3\n"}),
+        ("suspected_by", {"suspected_by": "n" * 64}),
+        ("version", {"version": 2}),
+        ("version", {"suspected_by": ""}),
+    ],
+)
+def test_malformed_gossip_record_is_rejected(is_request: bool, field: str, fields: dict[str, Any]) -> None:
+    with pytest.raises(InvalidRequest, match=rf"records\[0\]\.{field}"):
+        check_gossip(is_request, **fields)
+
+
+def test_suspicion_by_a_member_that_is_not_in_the_map_is_accepted() -> None:
+    check_gossip(is_request=True, suspected_by="n9~2")

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
+import itertools
 from random import Random
 
 from kvapi.v1.gossip_pb2 import ExchangeRequest, ExchangeResponse, MemberDigest, MemberRecord
 from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NODE_STATE_INACTIVE, NODE_STATE_RECOVERING
 from kvnode.limits import NODES_MAX
 from kvnode.protocol.gossip import Gossip, GossipSettings
-from tests.support.gossip import known_record
 
 NAMES = ("n1", "n2", "n3")
 
 
 def node(name: str, names: tuple[str, ...] = NAMES, incarnation: int = 1, fanout: int = 2) -> Gossip:
-    me = MemberRecord(
-        name=name, address=f"{name}:7400", uid=f"u-{name}", incarnation=incarnation, state=NODE_STATE_ACTIVE
-    )
+    me = MemberRecord(name=name, incarnation=incarnation, state=NODE_STATE_ACTIVE)
     return Gossip(me, names, GossipSettings(fanout=fanout), Random(name))
 
 
@@ -38,7 +36,7 @@ def exchange(sender: Gossip, sender_name: str, receiver: Gossip, receiver_name: 
 
 
 def known(gossip: Gossip, name: str) -> MemberRecord:
-    record = known_record(gossip, name)
+    record = gossip.record_of(name)
     assert record is not None
     return record
 
@@ -63,10 +61,11 @@ def test_every_peer_is_chosen_once_before_any_is_chosen_again() -> None:
     names = tuple(f"n{n}" for n in range(1, 8))
     n1 = node("n1", names)
     now = 0.0
+    states = itertools.cycle((NODE_STATE_RECOVERING, NODE_STATE_ACTIVE))
     for _ in range(3):
         cycle = []
-        for step in range(3):
-            n1.update_self(leads=step)
+        for _ in range(3):
+            n1.update_self(next(states))
             cycle += [peer for peer, _ in n1.step(now).exchange]
             now += 1.1
         assert sorted(cycle) == sorted(names[1:])
@@ -84,7 +83,7 @@ def test_idle_rounds_are_infrequent_and_carry_only_digests() -> None:
     assert actions.deadline is not None
     assert 4.5 < actions.deadline - now < 5.5
     assert n1.step(now + 1.2).exchange == ()
-    n1.update_self(leads=3)
+    n1.update_self(NODE_STATE_RECOVERING)
     pulled = n1.step(now + 1.2)
     assert [len(request.records) for _, request in pulled.exchange] == [1, 1]
 
@@ -92,30 +91,20 @@ def test_idle_rounds_are_infrequent_and_carry_only_digests() -> None:
 def test_digests_repair_lost_pushes_in_both_directions() -> None:
     n1 = node("n1", ("n1", "n2"))
     n2 = node("n2", ("n1", "n2"))
-    n2.update_self(leads=4)
+    n2.update_self(NODE_STATE_RECOVERING)
     now = max(idle(n1, 0.0), idle(n2, 0.0)) + 10.0
     exchange(n1, "n1", n2, "n2", now)
-    assert known(n1, "n2").leads == 4
+    assert known(n1, "n2").state == NODE_STATE_RECOVERING
     assert known(n2, "n1") == known(n1, "n1")
 
 
-def test_update_self_increases_the_version_only_for_significant_changes() -> None:
-    """Every change of state or leader count is significant, but only a large change of load is."""
+def test_update_self_increases_the_version_only_if_the_state_changes() -> None:
     n1 = node("n1")
     versions = []
-    for change in (
-        {"state": NODE_STATE_ACTIVE},
-        {"state": NODE_STATE_RECOVERING},
-        {"leads": 2},
-        {"leads": 2, "in_flight": 8},
-        {"in_flight": 100},
-        {"in_flight": 60},
-        {"in_flight": 40},
-    ):
-        n1.update_self(**change)  # type: ignore[arg-type]
+    for state in (NODE_STATE_ACTIVE, NODE_STATE_RECOVERING, NODE_STATE_RECOVERING, NODE_STATE_ACTIVE):
+        n1.update_self(state)
         versions.append(known(n1, "n1").version)
-    assert versions == [2, 4, 6, 6, 8, 8, 10]
-    assert known(n1, "n1").in_flight == 40
+    assert versions == [2, 4, 4, 6]
 
 
 def test_suspected_node_refutes_the_suspicion_everywhere() -> None:
@@ -170,7 +159,7 @@ def test_stale_or_duplicate_record_is_neither_applied_nor_forwarded() -> None:
     n1 = node("n1")
     n2 = node("n2")
     old = known(n2, "n2")
-    n2.update_self(leads=5)
+    n2.update_self(NODE_STATE_RECOVERING)
     new = known(n2, "n2")
     deliver("n2", ExchangeRequest(records=[new]), n1)
     now = idle(n1, 0.0) + 10.0
@@ -185,13 +174,13 @@ def test_record_that_a_peer_asks_for_is_sent_at_once() -> None:
     n2 = node("n2", ("n1", "n2"))
     now = idle(n1, 0.0) + 10.0
     n1.on_exchange_response("n2", ExchangeResponse(), now)
-    n1.update_self(leads=1)
+    n1.update_self(NODE_STATE_RECOVERING)
     now = idle(n1, now) + 10.0
     n1.on_exchange_response("n2", ExchangeResponse(wanted=["n1"]), now)
     ((_, request),) = n1.step(now).exchange
-    assert [record.leads for record in request.records] == [1]
+    assert [record.state for record in request.records] == [NODE_STATE_RECOVERING]
     n1.on_exchange_response("n2", deliver("n1", request, n2), now)
-    assert known(n2, "n1").leads == 1
+    assert known(n2, "n1").state == NODE_STATE_RECOVERING
 
 
 def test_records_of_unknown_members_or_with_invalid_versions_are_ignored() -> None:
@@ -200,20 +189,20 @@ def test_records_of_unknown_members_or_with_invalid_versions_are_ignored() -> No
     flood = [MemberRecord(name=f"x{n}", incarnation=1, version=2) for n in range(3 * NODES_MAX)]
     nonsense = MemberRecord(name="n2", incarnation=1, version=2**63)
     deliver("n2", ExchangeRequest(records=[*flood, nonsense, MemberRecord(incarnation=1)]), n1)
-    assert all(known_record(n1, record.name) is None for record in flood)
-    assert known_record(n1, "n2") is None
+    assert all(n1.record_of(record.name) is None for record in flood)
+    assert n1.record_of("n2") is None
     deliver("n2", ExchangeRequest(records=[MemberRecord(name="n3", incarnation=1, version=2)]), n1)
-    assert known_record(n1, "n3") is not None, "a configured member should always be accepted"
+    assert n1.record_of("n3") is not None, "a configured member should always be accepted"
 
 
 def test_records_are_copied_on_input_and_output() -> None:
     n1 = node("n1")
-    request = ExchangeRequest(records=[MemberRecord(name="n2", incarnation=1, version=2, leads=5)])
+    request = ExchangeRequest(records=[MemberRecord(name="n2", incarnation=1, version=2)])
     n1.on_exchange(request, 0.0)
-    request.records[0].leads = 76
-    assert known(n1, "n2").leads == 5
-    known(n1, "n1").leads = 78
-    assert known(n1, "n1").leads == 0
+    request.records[0].version = 76
+    assert known(n1, "n2").version == 2
+    known(n1, "n1").version = 78
+    assert known(n1, "n1").version == 2
 
 
 def test_gossip_without_peers_has_no_deadline() -> None:

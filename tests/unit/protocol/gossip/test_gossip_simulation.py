@@ -8,9 +8,8 @@ from random import Random
 import pytest
 
 from kvapi.v1.gossip_pb2 import MemberRecord
-from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE
+from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NODE_STATE_RECOVERING
 from kvnode.protocol.gossip import Gossip, GossipSettings
-from tests.support.gossip import known_record
 
 pytestmark = pytest.mark.thorough
 
@@ -31,7 +30,7 @@ class Cluster:
         names = [f"n{n:02}" for n in range(1, nodes + 1)]
         self.nodes = {
             name: Gossip(
-                MemberRecord(name=name, address=f"{name}:7400", incarnation=1, state=NODE_STATE_ACTIVE),
+                MemberRecord(name=name, incarnation=1, state=NODE_STATE_ACTIVE),
                 names,
                 GossipSettings(),
                 Random(seed * 1000 + n),
@@ -62,7 +61,7 @@ class Cluster:
         """Return the number of rounds until all live nodes agree, or `turns_max + 1` if they do not."""
         for turn in range(turns_max + 1):
             views = [
-                [known_record(gossip, name) for name in self.nodes]
+                [gossip.record_of(name) for name in self.nodes]
                 for name, gossip in self.nodes.items()
                 if name != self.dead
             ]
@@ -80,7 +79,7 @@ def rounds_to_spread(nodes: int, seeds: int, loss: float = LOSS) -> list[int]:
         assert cluster.turns_until_agreed(60) <= 60
         for _ in range(30):
             cluster.turn()
-        cluster.nodes["n01"].update_self(leads=3)
+        cluster.nodes["n01"].update_self(NODE_STATE_RECOVERING)
         rounds.append(cluster.turns_until_agreed(60))
     return sorted(rounds)
 
@@ -99,7 +98,7 @@ def test_suspicion_of_a_live_node_is_refuted_despite_loss() -> None:
         assert cluster.nodes[suspecting].report_suspicion("n05", suspecting)
     assert cluster.turns_until_agreed(60) <= 30
     for gossip in cluster.nodes.values():
-        member = known_record(gossip, "n05")
+        member = gossip.record_of("n05")
         assert member is not None
         assert (member.suspected_by, member.version) == ("", 4)
 
@@ -110,7 +109,7 @@ def test_suspicion_of_a_dead_node_spreads_and_persists() -> None:
     cluster.dead = "n05"
     cluster.nodes["n03"].report_suspicion("n05", "n03")
     assert cluster.turns_until_agreed(60) <= 30
-    member = known_record(cluster.nodes["n09"], "n05")
+    member = cluster.nodes["n09"].record_of("n05")
     assert member is not None
     assert member.suspected_by == "n03"
 

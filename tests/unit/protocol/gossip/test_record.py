@@ -21,13 +21,9 @@ from kvnode.protocol.gossip.record import age, next_own_version, suspected
 records = st.builds(
     MemberRecord,
     name=st.just("n2"),
-    address=st.sampled_from(["a:1", "b:2"]),
-    uid=st.sampled_from(["", "u1", "u2"]),
     incarnation=st.integers(0, 2),
     version=st.integers(0, 3),
     state=st.integers(0, 5),
-    leads=st.integers(0, 1),
-    in_flight=st.integers(0, 1),
     suspected_by=st.sampled_from(["", "n1", "n3"]),
 )
 
