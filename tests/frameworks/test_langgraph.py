@@ -271,7 +271,8 @@ def test_large_records_of_release_0_1_are_read_and_deleted(
 from langgraph.checkpoint.base import empty_checkpoint
 from kvclient.contrib.langgraph import KvnodeSaver
 saver = KvnodeSaver({kvnode_url!r})
-config = saver.put({thread()}, empty_checkpoint() | {{"channel_values": {{"value": b"x" * {2 * MIB}}}}}, {{}}, {{}})
+large = empty_checkpoint() | dict(channel_values=dict(value=b"x" * {2 * MIB}))
+config = saver.put({thread()}, large, {{}}, {{}})
 saver.put_writes(config, [("a", b"y" * {2 * MIB})], "task")
 """
     subprocess.run(builds.python_of(builds.RELEASE_0_1, tmp_path / "release", script), check=True, timeout=90)

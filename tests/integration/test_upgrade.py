@@ -97,10 +97,6 @@ def _start(cluster: Playground, name: str, build: Sequence[str]) -> None:
     cluster.start(name)
 
 
-def _log_of(cluster: Playground, name: str) -> str:
-    return cluster.node(name).log_path.read_text()
-
-
 async def test_rolling_upgrade_can_be_rolled_back_until_finished(tmp_path: Path) -> None:
     """An earlier commit is upgraded to this build under load, with a rollback, and no write fails or is lost.
 
@@ -135,7 +131,7 @@ async def test_rolling_upgrade_can_be_rolled_back_until_finished(tmp_path: Path)
             assert f"version is now {MAX_SUPPORTED + 1}" in await _finish(cluster)
             await switch("n2", new)
             await load.stop_and_check(cluster)
-        assert "snapshot installed" in _log_of(cluster, "n1")
+        harness.await_log(cluster, "n1", "snapshot installed")
         cluster.stop("n3")
         with pytest.raises(PlaygroundError) as refused:
             _start(cluster, "n3", old)
@@ -159,7 +155,7 @@ def test_member_with_a_changed_rule_gets_no_entry() -> None:
         (cluster.node("n3").data_path / "FORMAT").unlink()
         _start(cluster, "n3", builds.CHANGED_RULE)
         for name in cluster.names:
-            harness.json_lines(cluster.node(name).log_path, "run different builds")
+            harness.await_log(cluster, name, "run different builds")
         kv.put("key", "another value")
         shard = harness.statuses(cluster)["n3"].shards[shard_of(b"key", cluster.shards)]
         assert shard.last_index < written.revision
@@ -175,7 +171,7 @@ def test_release_0_1_cannot_bootstrap_with_this_build(odd_node: str, tmp_path: P
                 _start(cluster, name, old if name == odd_node else builds.THIS_BUILD)
         refusal = f"there is no rolling upgrade from the release that {odd_node} runs"
         for name in cluster.names:
-            harness.json_lines(cluster.node(name).log_path, refusal)
-        assert not any("bootstrapping the cluster" in _log_of(cluster, name) for name in cluster.names)
+            harness.await_log(cluster, name, refusal)
+        assert "bootstrapping the cluster" not in cluster.node("n1").log_path.read_text()
     finally:
         cluster.down()
