@@ -17,8 +17,10 @@ WHEEL_PYTEST := $(WHEEL_PYTHON) -m pytest -o pythonpath=
 # These tests are the first to fail when a new release of a dependency behaves differently.
 DEPENDENCY_TESTS := tests/unit tests/component tests/sim/directed tests/golden tests/integration/test_serve.py \
 	$(wildcard tests/wire/test_tls_*.py tests/wire/test_interop_*.py)
+COMMA := ,
 SEEDS ?= 50
 SCENARIO ?= all
+SIM_LIMITS = $(strip $(if $(MINUTES),--minutes $(MINUTES)) $(if $(CPU_MINUTES),--cpu-minutes $(CPU_MINUTES)))
 # The output directory of `make dist` and `make deb`.
 DIST ?= dist
 # The tests start hundreds of Python processes, so always let them cache bytecode.
@@ -59,7 +61,7 @@ generate: setup ## Regenerate the protobuf code, the blocking client, the dashbo
 	$(BIN)/python tools/doc_tables.py
 
 sim: setup ## Simulate SEEDS (50) new seeds in SCENARIO (all). MINUTES=60 compiles the simulator for a long run.
-	$(BIN)/python -m $(if $(MINUTES),tests.sim.compiled --minutes $(MINUTES) --keep-going --crash-points,tests.sim.run --seeds $(SEEDS)) \
+	$(BIN)/python -m $(if $(SIM_LIMITS),tests.sim.compiled $(SIM_LIMITS) --keep-going --crash-points,tests.sim.run --seeds $(SEEDS)) \
 		--scenario $(SCENARIO)
 
 bench: wheel-venv $(VENV)/.extra-bench ## Compare the compiled build with etcd. ARGS=--help lists the other benchmarks.
@@ -122,10 +124,12 @@ sim-replay: setup
 	$(BIN)/python -m tests.sim.run --scenario $(SCENARIO) --seed $(SEED) --without "$(WITHOUT)" $(if $(TRACE),--trace $(TRACE))
 
 mutants: setup
-	$(BIN)/python -m tests.sim.mutants $(if $(ONLY),--only $(ONLY))
+	$(BIN)/python -m tests.sim.mutants $(if $(MINUTES),--minutes $(MINUTES)) \
+		$(if $(ONLY),--only $(ONLY),$(if $(MINUTES),--progress build/mutants-$$(git rev-parse --short HEAD).json))
 
 nemesis: wheel-venv
-	$(WHEEL_PYTHON) -m tests.nemesis.run --minutes $(or $(MINUTES),2) $(if $(SEED),--seed $(SEED))
+	$(WHEEL_PYTHON) -m tests.nemesis.run $(if $(SEED),--seed $(SEED)) \
+		$(if $(KILLS),--kills $(KILLS) --workloads set$(COMMA)register$(COMMA)bank,--minutes $(or $(MINUTES),2))
 
 endurance: wheel-venv
 	$(WHEEL_PYTHON) -m tests.nemesis.endurance $(if $(MINUTES),--minutes $(MINUTES))
@@ -144,6 +148,7 @@ etcd-differential: wheel-venv
 	ETCD_SEEDS="$$(shuf -i 1-1000000000 -n $(SEEDS))" $(WHEEL_PYTEST) -q tests/integration/test_etcd_differential.py
 
 etcd-compat: wheel-venv
+	@.ci/install-tools postgresql golang-go golang-etcd-server-dev
 	NO_SKIPS=1 $(WHEEL_PYTEST) -q tests/etcd_compat
 
 celery-suite: setup

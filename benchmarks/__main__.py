@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from benchmarks.measure import interpreter
 
 BENCHMARKS = {
-    "compare": "throughput and latency compared with etcd, for docs/performance.md",
+    "compare": "throughput, latency, memory and failover compared with etcd, for the documentation",
     "backup": "backup, restore and disk replacement with a million keys",
     "celery-chord": "the cost of a task in a Celery chord compared with Redis",
     "console": "the speed of kvctl ui, and its cost for the cluster",

@@ -1,13 +1,13 @@
-"""Compare kvnode with etcd, write results.json, and update the charts and tables of docs/performance.md.
+"""Compare kvnode with etcd, write results.json, and update README.md and docs/performance.md from it.
 
 The same gRPC load generator (`grpcload.c`) drives both systems in alternating rounds. Trust the ratios rather
 than the absolute numbers, because everything shares one machine whose speed varies. If `tools/etcd.py`
-cannot provide etcd, only kvnode is measured. A run without etcd, with `--only` or with `--json` changes
-neither results.json nor the documentation.
+cannot provide etcd, only kvnode is measured. A run without etcd, with `--only`, with `--json` or with a
+failed measurement changes neither results.json nor the documentation.
 
 Example:
-    make bench ARGS="compare --rounds 5 --seconds 2"     # more precise than the default
-    make bench ARGS="compare --only 'get*' --only put"   # some of the workloads in workloads.py
+    make bench ARGS="compare --only 'get*' --only put --seconds 2"   # some of workloads.py, briefly
+    make bench ARGS="compare --only failover"                        # one of scenarios.py
     ETCD=/path/to/etcd make bench
 """
 
@@ -16,7 +16,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import statistics
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -34,12 +34,18 @@ from benchmarks.loaders import Failed, build_grpcload
 from benchmarks.measure import machine, memory_mib
 from benchmarks.results import RESULTS, progress_line, sections
 from benchmarks.rounds import Clusters, measure_workload
-from benchmarks.systems import PUT_STRONG, Etcd, Kvnode, System, etcd_program
+from benchmarks.scenarios import SCENARIOS, Samples
+from benchmarks.storage import BLKIO
+from benchmarks.systems import PUT_STRONG, Etcd, Kvnode, etcd_program
 from benchmarks.workloads import WORKLOADS, Workload
 from tools.etcd import etcd_version
 
-DEFAULTS = {"rounds": 3, "seconds": 1.2}
+DEFAULTS = {"rounds": 3, "seconds": 7.0}
+"""With these, the rounds of a workload span more than kvnode's flush interval of 30 s."""
+UNPUBLISHED = RESULTS.parents[1] / "build" / "results.json"
+"""The results so far, which replace results.json only after a complete run."""
 VALUE_SIZE_BYTES = 64
+OVERLOAD_STEP_S = 9.6
 OVERLOAD_S = 60
 SERVER_PROBE = """
 import importlib.util, platform
@@ -66,22 +72,43 @@ def describe_run(python: Sequence[str], etcd: str | None) -> dict[str, Any]:
     }
 
 
-def compare(options: argparse.Namespace, python: Sequence[str], workloads: Sequence[Workload]) -> int:
-    """Measure the workloads, save and publish the results, and return the exit code."""
+def measure_scenario(name: str, python: Sequence[str], etcd: str | None) -> dict[str, Samples]:
+    """Run a scenario on a new cluster of each system, one after the other."""
+    with Kvnode(python) as kvnode:
+        found = {"kvnode": SCENARIOS[name](kvnode)}
+    if etcd:
+        with Etcd(etcd) as baseline:
+            found["etcd"] = SCENARIOS[name](baseline)
+    return found
+
+
+def compare(options: argparse.Namespace, workloads: Sequence[Workload], scenarios: Sequence[str]) -> int:
+    """Measure the workloads and scenarios, save and publish the results, and return the exit code."""
+    python = options.python
     etcd = etcd_program()
     should_publish = etcd is not None and not options.only and not options.json
     if should_publish:
         # Import matplotlib now, so that its absence does not surface after minutes of measuring.
         from benchmarks.publish import publish
-    path = RESULTS if should_publish else options.json
+    path = options.json or UNPUBLISHED
     build_grpcload()
     rows: list[dict[str, Any]] = []
+    measured: dict[str, dict[str, Samples]] = {}
     results = describe_run(python, etcd) | {
         "rounds": options.rounds,
         "seconds": options.seconds,
         "rows": rows,
+        "scenarios": measured,
     }
     print(f"{machine()}; kvnode is {results['kvnode']}; etcd is {results['etcd'] or 'not installed'}")
+    for name in scenarios:
+        try:
+            measured[name] = measure_scenario(name, python, etcd)
+        except (Failed, grpc.RpcError) as error:
+            print(f"{name}: not measured: {error}", file=sys.stderr)
+            continue
+        print(f"{name}: {measured[name]}", flush=True)
+        path.write_text(json.dumps(results, indent=1) + "\n")
     with closing(Clusters(python, etcd)) as clusters:
         for position, workload in enumerate(workloads):
             clusters.stop_unused(workloads[position:])
@@ -91,14 +118,18 @@ def compare(options: argparse.Namespace, python: Sequence[str], workloads: Seque
                 print(f"{workload.name}: not measured: {error}", file=sys.stderr)
                 continue
             print(progress_line(rows[-1]), flush=True)
-            if path:
-                path.write_text(json.dumps(results, indent=1) + "\n")
+            path.write_text(json.dumps(results, indent=1) + "\n")
     generated = sections(results)
-    print(*filter(None, (generated[name] for name in ("mean", "transaction-latency", "memory"))), sep="\n\n")
-    if len(rows) < len(workloads):
-        print("Some workloads were not measured, so the documentation is unchanged.", file=sys.stderr)
+    summary = ("mean", "transaction-latency", "memory", "failover", "cloud-disk")
+    print(*filter(None, (generated[name] for name in summary)), sep="\n\n")
+    if len(rows) < len(workloads) or len(measured) < len(scenarios):
+        print(
+            f"A measurement failed, so the documentation is unchanged. {path} has the others.",
+            file=sys.stderr,
+        )
         return 1
     if should_publish:
+        shutil.copyfile(path, RESULTS)
         publish(RESULTS)
     return 0
 
@@ -135,49 +166,16 @@ def overload(kvnode: Kvnode, seconds: float) -> None:
     print(f"5 s later: {again / peak:.0%} of the peak")
 
 
-def failover(system: System, kills: int) -> list[float]:
-    """Kill a key's leader repeatedly, and return the seconds until a new put succeeded each time."""
-    outages = []
-    key = b"bench/failover"
-    request = (
-        b"\x0a" + bytes([len(key)]) + key + b"\x12\x01v" + bytes.fromhex(system.tails.get(PUT_STRONG, ""))
-    )
-    for _ in range(kills):
-        leader = system.leaders([key])[key]
-        channels = [grpc.insecure_channel(address) for address in system.addresses if address != leader]
-        puts = [channel.unary_unary(system.paths[PUT_STRONG]) for channel in channels]
-        for put in puts:
-            put(request, timeout=5)
-        system.kill(leader)
-        killed_at = time.monotonic()
-        for attempt in range(10_000):
-            try:
-                puts[attempt % len(puts)](request, timeout=0.1)
-                break
-            except grpc.RpcError:
-                time.sleep(0.005)
-        outages.append(time.monotonic() - killed_at)
-        for channel in channels:
-            channel.close()
-        system.restart()
-    print(
-        f"{system.name}: median {statistics.median(outages):.2f} s, "
-        f"{min(outages):.2f} to {max(outages):.2f} s",
-        flush=True,
-    )
-    return outages
-
-
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--only", action="append", metavar="PATTERN", help="a workload's name or a glob; can be repeated"
+        "--only",
+        action="append",
+        metavar="PATTERN",
+        help="a name or glob of workloads or scenarios; repeatable",
     )
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the results to this file instead")
     parser.add_argument(
         "--overload", action="store_true", help="offer up to five times the peak load instead"
-    )
-    parser.add_argument(
-        "--failover", type=int, metavar="KILLS", default=0, help="kill each system's leader instead"
     )
     parser.add_argument(
         "--redraw", action="store_true", help="only update the documentation from results.json"
@@ -191,20 +189,17 @@ def main(options: argparse.Namespace) -> int:
 
         publish(RESULTS)
         return 0
-    python = options.python
-    if not options.overload and not options.failover:
-        patterns = options.only or ["*"]
-        workloads = [one for one in WORKLOADS if any(fnmatchcase(one.name, glob) for glob in patterns)]
-        if not workloads:
-            sys.exit(f"--only matches none of: {'; '.join(one.name for one in WORKLOADS)}")
-        return compare(options, python, workloads)
-    print(f"{machine()}; kvnode is {describe_run(python, None)['kvnode']}", flush=True)
-    with Kvnode(python) as kvnode:
-        if options.overload:
-            overload(kvnode, options.seconds * 8)
-            return 0
-        failover(kvnode, options.failover)
-    if program := etcd_program():
-        with Etcd(program) as etcd:
-            failover(etcd, options.failover)
-    return 0
+    if options.overload:
+        print(f"{machine()}; kvnode is {describe_run(options.python, None)['kvnode']}", flush=True)
+        with Kvnode(options.python) as kvnode:
+            overload(kvnode, OVERLOAD_STEP_S)
+        return 0
+    names = [*(workload.name for workload in WORKLOADS), *SCENARIOS]
+    chosen = {name for name in names for glob in options.only or ["*"] if fnmatchcase(name, glob)}
+    if not chosen:
+        sys.exit(f"--only matches none of: {'; '.join(names)}")
+    if "cloud-disk" in chosen and not os.access(BLKIO, os.W_OK):
+        print(f"cloud-disk is left out, because it needs root and {BLKIO}.", file=sys.stderr)
+        chosen.remove("cloud-disk")
+    workloads = [workload for workload in WORKLOADS if workload.name in chosen]
+    return compare(options, workloads, [name for name in SCENARIOS if name in chosen])

@@ -1,4 +1,4 @@
-"""Draw the charts and refresh the marked sections of docs/performance.md from the results of `make bench`.
+"""Draw the charts and refresh the marked sections of the documentation from the results of `make bench`.
 
 `compare` does this after a complete run, and with `--redraw`. The output depends only on the results file.
 """
@@ -22,15 +22,16 @@ from benchmarks.results import (
     Row,
     against_etcd,
     geometric_mean,
+    pages,
     ratio,
     refresh,
     rounded,
-    sections,
     spread,
     values,
 )
 
-DOCS = RESULTS.parents[1] / "docs"
+ROOT = RESULTS.parents[1]
+DOCS = ROOT / "docs"
 # The background is transparent, and each color has a contrast of about 4:1 with both white and near-black.
 GRAY = "#757d87"
 BLUE = "#2f81d6"
@@ -143,14 +144,14 @@ def draw_latency(chart: matplotlib.figure.Figure, rows: Sequence[Row]) -> None:
 
 
 def publish(results_path: Path) -> None:
-    """Write the charts and refresh docs/performance.md."""
+    """Write the charts and refresh README.md and docs/performance.md."""
     results = json.loads(results_path.read_text(encoding="utf-8"))
-    page = DOCS / "performance.md"
-    text = refresh(page.read_text(encoding="utf-8"), sections(results))
+    for name, generated in pages(results).items():
+        page = ROOT / name
+        page.write_text(refresh(page.read_text(encoding="utf-8"), generated), encoding="utf-8")
     with matplotlib.rc_context(STYLE):
         for name, draw in ((THROUGHPUT_CHART, draw_throughput), (LATENCY_CHART, draw_latency)):
             chart = matplotlib.figure.Figure(layout="constrained")
             draw(chart, against_etcd(results["rows"]))
             (DOCS / name).parent.mkdir(exist_ok=True)
             chart.savefig(DOCS / name, transparent=True, metadata={"Date": None})
-    page.write_text(text, encoding="utf-8")

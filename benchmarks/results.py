@@ -1,7 +1,8 @@
-"""Summarizes the results of `make bench` and formats them for docs/performance.md. It performs no I/O.
+"""Summarizes the results of `make bench` and formats them for the documentation. It performs no I/O.
 
 The results describe the run and have one row per workload. A row names its `cluster` and its `baseline`,
-which is None if it has none. Its `rounds` map each of the two to the figures of every round.
+which is None if it has none. Its `rounds` map each of the two to the figures of every round. `scenarios` maps
+the name of each scenario that was measured to both systems' samples.
 """
 
 from __future__ import annotations
@@ -24,6 +25,15 @@ CLUSTER_LABELS = {
     "tls": "kvnode with TLS",
     "grpcio": "kvnode with grpcio",
 }
+CLOUD_DISK_LABELS = {
+    "per_second": "Puts per second",
+    "p999_ms": "p99.9, ms",
+    "max_ms": "Slowest put, ms",
+    "failed": "Failed puts",
+    "anonymous_mib": "Anonymous memory per node, MiB",
+}
+SYSTEMS = ("kvnode", "etcd")
+README_WORKLOADS = ("put", "get")
 _MARKED = re.compile(r"<!-- bench: ([\w-]+) -->\n.*?<!-- /bench -->", re.DOTALL)
 
 Row = Mapping[str, Any]
@@ -94,8 +104,13 @@ def progress_line(row: Row) -> str:
     return " | ".join([*parts, ratio(row).text("×")] if row["baseline"] else parts)
 
 
+def pages(results: Mapping[str, Any]) -> dict[str, dict[str, str]]:
+    """Return the marked sections of each page, by the page's path in the repository."""
+    return {"README.md": {"summary": _summary(results)}, "docs/performance.md": sections(results)}
+
+
 def sections(results: Mapping[str, Any]) -> dict[str, str]:
-    """Return the Markdown for each marked section of the page."""
+    """Return the Markdown for each marked section of docs/performance.md."""
     rows = results["rows"]
     mean = geometric_mean(rows)
     return {
@@ -111,7 +126,9 @@ def sections(results: Mapping[str, Any]) -> dict[str, str]:
         "latency": _latency_table([row for row in rows if row["group"] != "single"]),
         "single-latency": _latency_table([row for row in rows if row["group"] == "single"]),
         "transaction-latency": _transaction_latency(rows),
-        "memory": _memory_table(rows),
+        "memory": _memory_table(results),
+        "failover": _scenario_table(results, "failover", {"outage_s": "Seconds until the next put"}),
+        "cloud-disk": _scenario_table(results, "cloud-disk", CLOUD_DISK_LABELS),
     } | {group: _throughput_table([row for row in rows if row["group"] == group]) for group in GROUPS}
 
 
@@ -124,7 +141,11 @@ def refresh(page: str, generated: Mapping[str, str]) -> str:
     marked = sorted(_MARKED.findall(page))
     if marked != sorted(generated):
         raise ValueError(f"the page marks the sections {marked}, but it must mark {sorted(generated)}")
-    return _MARKED.sub(lambda at: f"<!-- bench: {at[1]} -->\n\n{generated[at[1]]}\n\n<!-- /bench -->", page)
+
+    def section(at: re.Match[str]) -> str:
+        return "\n\n".join(filter(None, (f"<!-- bench: {at[1]} -->", generated[at[1]], "<!-- /bench -->")))
+
+    return _MARKED.sub(section, page)
 
 
 def _paragraph(text: str, indent: str = "") -> str:
@@ -188,14 +209,87 @@ def _transaction_latency(rows: Sequence[Row]) -> str:
     )
 
 
-def _memory_table(rows: Sequence[Row]) -> str:
+def _memory_under_load(rows: Sequence[Row]) -> dict[str, list[float]]:
     samples: dict[str, list[float]] = {}
     for row in rows:
         for cluster, rounds in row["rounds"].items():
             if row["group"] == "core" or cluster in ("tls", "grpcio"):
                 samples.setdefault(cluster, []).extend(mib for one in rounds for mib in one["anonymous_mib"])
-    lines = ([CLUSTER_LABELS[cluster], spread(found).text()] for cluster, found in samples.items())
+    return samples
+
+
+def _samples(results: Mapping[str, Any], scenario: str, metric: str) -> dict[str, list[float]]:
+    """Return each system's samples of a scenario's metric, or nothing if the scenario was not measured."""
+    return {system: found[metric] for system, found in results.get("scenarios", {}).get(scenario, {}).items()}
+
+
+def _memory_table(results: Mapping[str, Any]) -> str:
+    samples = {f"{name}, empty": found for name, found in _samples(results, "idle", "anonymous_mib").items()}
+    samples |= {CLUSTER_LABELS[name]: found for name, found in _memory_under_load(results["rows"]).items()}
+    lines = ([label, spread(found).text()] for label, found in samples.items())
     return _table(["Cluster", "Anonymous memory per node, MiB"], lines) if samples else ""
+
+
+def _scenario_table(results: Mapping[str, Any], scenario: str, labels: Mapping[str, str]) -> str:
+    def cell(metric: str, found: Sequence[float]) -> str:
+        if metric == "failed":
+            return f"{sum(found):,}"
+        return spread(found).text() if len(found) > 1 else rounded(found[0])
+
+    systems = results.get("scenarios", {}).get(scenario, {})
+    lines = (
+        [label, *(cell(metric, found[metric]) for found in systems.values())]
+        for metric, label in labels.items()
+    )
+    return _table(["Measurement", *systems], lines) if systems else ""
+
+
+def summary_rows(rows: Sequence[Row]) -> list[Row]:
+    """Choose the README's workloads, and order them from kvnode's best ratio to its worst.
+
+    They are `README_WORKLOADS`, the two worst core workloads, the worst with default settings, and the worst.
+    """
+    worst_first = sorted(against_etcd(rows), key=ratio)
+    chosen = [
+        *(row for row in worst_first if row["name"] in README_WORKLOADS),
+        *[row for row in worst_first if row["group"] == "core"][:2],
+        *[row for row in worst_first if row["cluster"] == "kvnode"][:1],
+        *worst_first[:1],
+    ]
+    return [row for row in reversed(worst_first) if row in chosen]
+
+
+def _summary(results: Mapping[str, Any]) -> str:
+    lines = []
+    for row in summary_rows(results["rows"]):
+        ours, theirs = (
+            statistics.median(values(row, name, "per_second")) for name in (row["cluster"], "etcd")
+        )
+        label = row["name"].replace(", grpcio", " on the optional grpcio transport")
+        lines.append(
+            [f"Requests/s: {label}", f"{rounded(ours)} (×{rounded(ours / theirs)})", rounded(theirs)]
+        )
+    for label, samples in {
+        "Cloud disk: puts/s": _samples(results, "cloud-disk", "per_second"),
+        "Cloud disk: p99.9 latency, ms": _samples(results, "cloud-disk", "p999_ms"),
+        "Failover after `kill -9`, s": _samples(results, "failover", "outage_s"),
+        "Memory per node: empty, MiB": _samples(results, "idle", "anonymous_mib"),
+        "Memory per node: under load, MiB": _memory_under_load(results["rows"]),
+    }.items():
+        if samples:
+            lines.append([label, *(rounded(statistics.median(samples[system])) for system in SYSTEMS)])
+    compared = against_etcd(results["rows"])
+    lost = sum(ratio(row).value < 1 for row in compared)
+    return "\n\n".join(
+        [
+            _table(["Measurement", "kvnode", f"etcd {results['etcd']}"], lines),
+            _paragraph(
+                f"etcd had the higher throughput in {lost} of {len(compared)} workloads, and the table "
+                f"includes kvnode's worst. Commit `{results['commit']}` was measured, with all nodes on one "
+                f"machine with {results['cores']} cores."
+            ),
+        ]
+    )
 
 
 def _etcd_faster(rows: Sequence[Row]) -> str:

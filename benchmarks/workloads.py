@@ -21,7 +21,8 @@ VALUE = bytes(range(256))
 PAGE_KEYS = 100
 BATCH_KEYS = 16
 TRANSACTION_KEYS = 8
-TTL_MS = 600_000
+TTL_MS = 3_600_000
+"""The TTL exceeds a run, so that no key expires during a later workload."""
 ETCD_LEASES = 2_000
 """etcd's puts slow down with the number of keys that share a lease, so the keys are spread over many."""
 
@@ -278,7 +279,7 @@ def _fill_node(system: System, leader: str, keys: list[bytes]) -> None:
     batches = [keys[first : first + PAGE_KEYS] for first in range(0, len(keys), PAGE_KEYS)]
     if system.has_etcd_api:
         _send(system, leader, "/etcdserverpb.KV/Txn", map(_etcd_put_batch, batches))
-        grants = (field(1, 3_600) + field(2, lease) for lease in range(1, ETCD_LEASES + 1))
+        grants = (field(1, TTL_MS // 1000) + field(2, lease) for lease in range(1, ETCD_LEASES + 1))
         _send(system, leader, "/etcdserverpb.Lease/LeaseGrant", grants)
     else:
         requests = (_put_batch(batch).SerializeToString() for batch in batches)

@@ -6,10 +6,11 @@ import json
 from pathlib import Path
 
 from tests.nemesis import check
-from tests.nemesis.checker import WORKLOADS
+from tests.nemesis.checker import WORKLOADS, check_history
 from tests.nemesis.faults import IsolateLeader, Kill, Pause, Restart
 from tests.nemesis.run import PROGRESS_OPS, Plan, run
-from tests.nemesis.summary import faults, outcomes, summary
+from tests.nemesis.summary import faults, killed_processes, outcomes, summary
+from tests.sim.history import Outcome
 
 SECONDS = 6.0
 KINDS = (Kill.kind, Pause.kind, Restart.kind, IsolateLeader.kind)
@@ -29,6 +30,17 @@ async def test_short_nemesis_run_passes_and_checker_detects_falsified_read(tmp_p
     )
     assert check.main([str(plan.history_path)]) == 0
     assert check.main([str(_falsified(plan.history_path))]) == 1
+
+
+async def test_series_of_kills_reaches_its_count_and_checker_detects_lost_write(tmp_path: Path) -> None:
+    history, failures = await run(Plan(0, "kills", tmp_path, faults=(), workloads=["set"], kills=5))
+    assert not failures, "\n".join(map(str, failures))
+    assert killed_processes(history) >= 5
+    assert faults(history)["kill-all"]
+    added = next(op for op in history.of("set") if op.op == "add" and op.outcome is Outcome.OK)
+    last_read = next(op for op in reversed(history.of("set")) if op.op == "read" and op.key == added.key)
+    last_read.value.remove(added.value)
+    assert [failure.key for failure in check_history(history)] == [added.key + added.value]
 
 
 def _falsified(path: Path) -> Path:

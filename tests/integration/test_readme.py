@@ -53,13 +53,6 @@ def test_readme_example_works(tmp_path: Path) -> None:
     assert "\nhello\nThis process holds the lock" in printed
 
 
-def test_readme_ratios_are_those_of_the_saved_benchmark() -> None:
-    ratios = re.findall(r"^\| Throughput: (.*?) \| (×[\d.]+) ", README, re.MULTILINE)
-    assert ratios
-    page = (ROOT / "docs/performance.md").read_text()
-    assert [workload for workload, ratio in ratios if f"| {workload} | {ratio} " not in page] == []
-
-
 def test_quick_start_works_in_its_order(tmp_path: Path, grpcurl: Path) -> None:
     printed = run_in_playground(PLAYGROUND, tmp_path)
     assert "\nsold\n" in printed

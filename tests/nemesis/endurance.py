@@ -36,6 +36,7 @@ from .kinds import faults_for
 from .member_faults import Drain, ReplaceDisk
 from .nemesis import heal_all
 from .record import Recorder
+from .summary import fault_line
 
 NODES = 4
 SHARDS = 4
@@ -231,6 +232,7 @@ def run(directory: Path, seconds: float, pause_s: float) -> list[str]:
     samples = [Sample(**json.loads(line)) for line in (directory / "samples.jsonl").read_text().splitlines()]
     trends = growth.trends(samples)
     print(growth.table(trends))
+    print(f"{seconds / 60:g} minutes of load; {fault_line(target.recorder.history)}")
     failures = [*target.recorder.history.findings, *growth.failures(trends, SURVIVORS)]
     leads = [item.values.get("shard_leader", 0) > 0 for item in samples if item.process == "n1"]
     if sum(leads) < LEADING_SHARE_MIN * len(leads):

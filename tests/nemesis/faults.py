@@ -195,6 +195,12 @@ class KillAll(Kill):
         return cls(list(names), rng.uniform(0.0, 1.5))
 
 
+class KillLeader(Kill):
+    """Kills the current leader of a shard with SIGKILL. A seed cannot name it, so no schedule has this."""
+
+    kind: ClassVar[str] = "kill-leader"
+
+
 class Pause(ProcessFault):
     """Freezes a node with SIGSTOP. It resumes with its connections and leases, unaware of the pause."""
 

@@ -7,12 +7,14 @@ of the machine. The actual timing does, because faults on the same process wait 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
-from .faults import Fault, FaultTarget
+from .faults import Fault, FaultTarget, Kill, KillAll, KillLeader
 from .kinds import FAULTS, WEIGHTS
+from .summary import killed_processes
 
 PAUSE_S_MEAN = 3.5
 """The mean time from the start of one fault to the start of the next."""
@@ -20,6 +22,8 @@ QUIET_S = (2.0, 6.0)
 QUIET_SHARE = 0.2
 """The fraction of faults that are followed by a quiet period."""
 FIRST_S = 1.5
+KILL_PAUSE_S_MAX = 0.5
+"""In a series of kills, the longest random wait before a kill, and before the restart."""
 
 
 @dataclass(frozen=True)
@@ -60,6 +64,29 @@ async def execute(target: FaultTarget, planned: Sequence[Planned], stop: asyncio
     async with asyncio.TaskGroup() as tasks:
         for plan in planned:
             tasks.create_task(run_when_due(plan))
+
+
+async def kill_repeatedly(
+    target: FaultTarget, seed: str, kills: int, await_progress: Callable[[], Awaitable[None]]
+) -> None:
+    """Kill a leader, any node and all nodes in turn, until `kills` processes have died or there is a finding.
+
+    The clients must make progress between the faults, so that each one has new writes to lose.
+    """
+    rng = random.Random(f"{seed}/kills")
+    names = list(target.addresses)
+    history = target.recorder.history
+    for number, kind in enumerate(itertools.cycle((KillLeader, Kill, KillAll))):
+        await await_progress()
+        if history.findings or killed_processes(history) >= kills:
+            return
+        await asyncio.sleep(rng.uniform(0.0, KILL_PAUSE_S_MAX))
+        nodes = names if kind is KillAll else [rng.choice(names)]
+        if kind is KillLeader:
+            nodes = [await target.leader(rng.randrange(target.playground.shards))]
+        down_s = rng.uniform(0.0, KILL_PAUSE_S_MAX)
+        if all(nodes):  # A shard has no leader during an election.
+            await kind(nodes, down_s).run(target, number)
 
 
 async def heal_all(target: FaultTarget) -> None:

@@ -36,7 +36,7 @@ from .checker import WORKLOADS, check_history
 from .faults import INJECTED_FAULTS, FaultTarget
 from .keyspace import Keyspace
 from .kinds import FAULTS, faults_for
-from .nemesis import execute, heal_all, schedule
+from .nemesis import execute, heal_all, kill_repeatedly, schedule
 from .record import History, Recorder
 from .summary import progress
 from .workload import Client, Failure, Workload, pinned
@@ -68,6 +68,8 @@ class Plan:
     workloads: Sequence[str] = tuple(WORKLOADS)
     report_every_s: float = 10.0
     settings: dict[str, Any] = field(default_factory=dict)
+    kills: int = 0
+    """If this is positive, a series of that many kills replaces the schedule, and `seconds` should be 0."""
 
     @property
     def history_path(self) -> Path:
@@ -150,7 +152,7 @@ class _Run:
             ]
             helpers = [asyncio.create_task(self._report(stop)), asyncio.create_task(self.target.watch(stop))]
             try:
-                await self._faults(tasks + helpers)
+                await self._faults(tasks + helpers, clients)
                 await heal_all(self.target)
                 healed.set()
                 await self._demand_progress(clients)
@@ -182,19 +184,23 @@ class _Run:
         stack.push_async_callback(channel.close)
         return channel
 
-    async def _faults(self, tasks: Sequence[asyncio.Task[None]]) -> None:
-        """Run the nemesis for the planned time. A task that exits early is a harness bug and ends the run."""
+    async def _faults(self, tasks: Sequence[asyncio.Task[None]], clients: dict[str, list[Client]]) -> None:
+        """Run the nemesis as planned. A task that exits early is a harness bug and ends the run."""
         stop = asyncio.Event()
-        planned = schedule(
-            self.plan.seed, self.plan.seconds, list(self.target.addresses), list(self.plan.faults)
-        )
-        nemesis = asyncio.create_task(execute(self.target, planned, stop))
+        plan = self.plan
+        if plan.kills:
+            await_progress = partial(self._demand_progress, clients)
+            nemesis = asyncio.create_task(kill_repeatedly(self.target, plan.seed, plan.kills, await_progress))
+            waiting = nemesis
+        else:
+            planned = schedule(plan.seed, plan.seconds, list(self.target.addresses), list(plan.faults))
+            nemesis = asyncio.create_task(execute(self.target, planned, stop))
+            waiting = asyncio.create_task(asyncio.sleep(plan.seconds))
         try:
-            waiting = asyncio.create_task(asyncio.sleep(self.plan.seconds))
             await asyncio.wait((waiting, *tasks), return_when=asyncio.FIRST_COMPLETED)
             waiting.cancel()
             stop.set()
-            await nemesis
+            await asyncio.wait([nemesis])
         finally:
             stop.set()
             if not nemesis.done():
@@ -204,6 +210,7 @@ class _Run:
             if task.done():
                 task.result()
                 raise RuntimeError(f"{task} ended before the run did")
+        nemesis.result()
 
     async def _report(self, stop: asyncio.Event) -> None:
         while not stop.is_set():
@@ -283,6 +290,9 @@ def _arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
         "--minutes", type=float, default=2.0, help="the duration of the faults, excluding the final checks"
     )
     parser.add_argument(
+        "--kills", type=int, default=0, help="kill this many processes, instead of --minutes of --faults"
+    )
+    parser.add_argument(
         "--seed",
         default="",
         help="the seed for the nemesis and the clients; default: random",
@@ -312,7 +322,10 @@ def _arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line, and return its exit code."""
     given = _arguments(arguments)
-    if given.faults is None:
+    if given.kills:
+        given.minutes = 0
+        given.faults = []
+    elif given.faults is None:
         given.faults = faults_for(given.workloads)
     seed = given.seed or f"{random.randrange(1 << 32)}"
     directory = given.out or Path("build/nemesis") / seed
@@ -331,11 +344,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
             file=sys.stderr,
         )
         return 2
-    plan = Plan(given.minutes * 60, seed, directory, given.nodes, given.shards, given.faults, given.workloads)
-    print(
-        f"seed {seed}: {given.nodes} nodes, {given.shards} shards, {given.minutes:g} minutes; "
-        f"files: {directory}"
+    plan = Plan(
+        given.minutes * 60,
+        seed,
+        directory,
+        given.nodes,
+        given.shards,
+        given.faults,
+        given.workloads,
+        kills=given.kills,
     )
+    length = f"{given.kills} kills" if given.kills else f"{given.minutes:g} minutes"
+    print(f"seed {seed}: {given.nodes} nodes, {given.shards} shards, {length}; files: {directory}")
     print("operations per workload: completed / failed / unknown", flush=True)
     history, failures = asyncio.run(_until_signal(plan))
     locations = f"history: {plan.history_path}"

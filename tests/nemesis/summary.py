@@ -42,6 +42,18 @@ def faults(history: History) -> Counter[str]:
     return Counter(fault.kind for fault in history.faults if fault.event == "begin")
 
 
+def fault_line(history: History) -> str:
+    """Return the number of faults, in total and by kind."""
+    begun = faults(history)
+    return f"{begun.total()} faults: {_listed(begun)}"
+
+
+def killed_processes(history: History) -> int:
+    """Count the processes that the kill faults have ended with SIGKILL."""
+    begun = (fault for fault in history.faults if fault.event == "begin")
+    return sum(len(fault.nodes) for fault in begun if fault.kind.startswith("kill"))
+
+
 def gaps(history: History) -> list[tuple[float, float, int]]:
     """Return the intervals between acknowledged strong writes during the fault phase.
 
@@ -72,8 +84,11 @@ def summary(history: History) -> str:
     seconds = float(history.header.get("seconds", 0.0))
     for workload, counts in outcomes(history.ops).items():
         lines.append(f"  {workload:<9} {sum(counts.values()):>6} operations: {_listed(counts)}")
-    begun = faults(history)
-    lines.append(f"  faults    {sum(begun.values()):>6}: {_listed(begun)}")
+    lines.append(f"  {fault_line(history)}")
+    writes = sum((op.workload, op.op) in _STRONG_WRITES and op.outcome is Outcome.OK for op in history.ops)
+    lines.append(
+        f"  {killed_processes(history)} processes killed, {writes} single-key strong writes acknowledged"
+    )
     all_gaps = gaps(history)
     together = [gap for gap in all_gaps if gap[2] == -1]
     if together and seconds:

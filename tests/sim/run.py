@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import itertools
+import math
 import multiprocessing
 import os
 import secrets
@@ -91,6 +92,7 @@ class Total:
         )
         lines = [
             self.progress(),
+            f"CPU time of the seeds: {self.cpu_s / 60:,.1f} minutes, without the determinism checks",
             f"operations per CPU second: {self.operations.total() / max(self.cpu_s, 1e-9):,.1f}",
             f"determinism checks: {self.rechecked}",
             f"operations: {_show(self.operations)}",
@@ -162,9 +164,15 @@ def _tasks(scenarios: list[str], names: Iterable[str]) -> Iterator[tuple[str, st
 
 
 def run_many(
-    tasks: Iterable[tuple[str, str]], jobs: int, until: float, *, keep_going: bool, tail: int
+    tasks: Iterable[tuple[str, str]],
+    jobs: int,
+    until: float,
+    *,
+    keep_going: bool,
+    tail: int,
+    cpu_s_max: float = math.inf,
 ) -> Total:
-    """Run tasks until all are done, the time `until` is reached, or one fails without `keep_going`."""
+    """Run tasks until all are done, `until` or `cpu_s_max` is reached, or one fails without `keep_going`."""
     total = Total()
     reported_at = time.perf_counter()
     live = sys.stderr.isatty()
@@ -175,7 +183,8 @@ def run_many(
         stopping = False
         while True:
             while not stopping and len(in_flight) < jobs:
-                task = next(waiting, None) if time.perf_counter() < until else None
+                has_time = time.perf_counter() < until and total.cpu_s < cpu_s_max
+                task = next(waiting, None) if has_time else None
                 if task is None:
                     stopping = True
                 else:
@@ -225,6 +234,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.sim.run", description=__doc__)
     parser.add_argument("--seeds", type=int, default=50, help="number of seeds to run (default: 50)")
     parser.add_argument("--minutes", type=float, help="run for this long instead of a fixed number of seeds")
+    parser.add_argument("--cpu-minutes", type=float, help="run until the seeds have used this much CPU time")
     parser.add_argument(
         "--first", type=int, help="use consecutive seeds from this number instead of fresh random ones"
     )
@@ -252,11 +262,20 @@ def main() -> int:
     names = (str(number) if arguments.first is not None else f"{fresh}.{number}" for number in numbers)
     until = time.perf_counter() + (arguments.minutes * 60 if arguments.minutes else 1e9)
     scenarios = list(SCENARIOS) if arguments.scenario == "all" else [arguments.scenario]
-    tasks = _tasks(scenarios, names if arguments.minutes else itertools.islice(names, arguments.seeds))
-    total = run_many(tasks, arguments.jobs, until, keep_going=arguments.keep_going, tail=arguments.tail)
-    print(total.summary())
+    is_timed = arguments.minutes or arguments.cpu_minutes
+    tasks = _tasks(scenarios, names if is_timed else itertools.islice(names, arguments.seeds))
+    cpu_s_max = 60 * (arguments.cpu_minutes or math.inf)
+    total = run_many(
+        tasks,
+        arguments.jobs,
+        until,
+        keep_going=arguments.keep_going,
+        tail=arguments.tail,
+        cpu_s_max=cpu_s_max,
+    )
     if arguments.crash_points:
         print(table(total.visits, total.crashes))
+    print(total.summary())
     if total.failed:
         print(minimise(total.failed[0], command))
     return bool(total.failed)

@@ -73,6 +73,20 @@ def test_run_many_stops_at_the_first_failure_without_keep_going(monkeypatch: pyt
     assert len(run.run_many(tasks, 1, 1e12, keep_going=True, tail=0).failed) == 3
 
 
+def test_run_many_stops_when_the_seeds_have_used_the_cpu_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(run, "run_one", _use_a_cpu_minute)
+    tasks = [("mixed", str(number)) for number in range(6)]
+    total = run.run_many(tasks, 1, 1e12, keep_going=True, tail=0, cpu_s_max=150)
+    assert total.runs == 3
+    assert "CPU time of the seeds: 3.0 minutes" in total.summary()
+
+
+def _use_a_cpu_minute(task: tuple[str, str]) -> Result:
+    result = _result(task[1])
+    result.cpu_s = 60.0
+    return result
+
+
 def _fail_odd(task: tuple[str, str]) -> Result:
     return _result(task[1], *(["progress"] if int(task[1]) % 2 else []))
 

@@ -64,6 +64,12 @@ def main() -> int:
     print(table(runner.runs))
     killed = len(mutants) - len(runner.survivors)
     print(f"{killed} of {len(mutants)} mutants killed by seeds ({100 * killed / len(mutants):.1f} %)")
+    minutes = sum(run.seconds for run in runner.runs) / 60
+    print(
+        f"{sum(run.tried for run in runner.runs):,} seeds in {minutes:.1f} minutes, summed over the workers"
+    )
+    if tried := [run.tried for run in runner.survivors]:
+        print(f"the survivors have had {min(tried)} to {max(tried)} of their {arguments.seeds} seeds")
     print(f"{sum(kills.values())} of {len(kills)} directed tests killed their mutants")
     if alive := [run.mutant.name for run in runner.survivors if not kills.get(run.mutant.name)]:
         print(f"killed by neither: {' '.join(alive)}; try more seeds, or see docs/mutants.md")

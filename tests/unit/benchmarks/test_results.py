@@ -1,12 +1,23 @@
-"""Tests the summary of `make bench` and the refresh of the marked sections in docs/performance.md."""
+"""Tests the summary of `make bench` and the refresh of the marked sections in the documentation."""
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
 
-from benchmarks.results import Figure, geometric_mean, ratio, refresh, rounded, sections
+from benchmarks.results import (
+    RESULTS,
+    Figure,
+    geometric_mean,
+    pages,
+    ratio,
+    refresh,
+    rounded,
+    sections,
+    summary_rows,
+)
 from tests.support.source_files import ROOT
 
 
@@ -20,9 +31,13 @@ def row(name: str, ours: list[Any], theirs: list[Any] | None, **more: Any) -> di
     return found | {"rounds": {found["cluster"]: ours} | ({found["baseline"]: theirs} if theirs else {})}
 
 
-def generate(*rows: dict[str, Any]) -> dict[str, str]:
+def results(*rows: dict[str, Any], **more: Any) -> dict[str, Any]:
     run = {"day": "2030-01-02", "commit": "abc", "kvnode": "compiled", "etcd": "3.5", "cores": 2}
-    return sections(run | {"rounds": 3, "seconds": 1.5, "rows": rows})
+    return run | {"rounds": 3, "seconds": 1.5, "rows": rows} | more
+
+
+def generate(*rows: dict[str, Any]) -> dict[str, str]:
+    return sections(results(*rows))
 
 
 def test_ratio_divides_medians_and_takes_spread_from_paired_rounds() -> None:
@@ -84,6 +99,40 @@ def test_refresh_rejects_missing_end_marker_instead_of_deleting_prose() -> None:
         refresh(page, {"one": "1", "two": "2"})
 
 
-def test_performance_page_marks_every_generated_section() -> None:
-    page = (ROOT / "docs" / "performance.md").read_text(encoding="utf-8")
-    assert "2030-01-02" in refresh(page, generate())
+def test_readme_shows_put_and_the_worst_workloads() -> None:
+    rows = [
+        row("best", rounds(300), rounds(100)),
+        row("worst", rounds(10), rounds(100), group="grpcio", cluster="grpcio"),
+        row("put", rounds(200), rounds(100)),
+        row("third core", rounds(70), rounds(100)),
+        row("second core", rounds(60), rounds(100)),
+        row("first core", rounds(50), rounds(100)),
+        row("second further", rounds(30), rounds(100), group="further"),
+        row("first further", rounds(20), rounds(100), group="further"),
+        row("not beside etcd", rounds(1), rounds(100), group="tls", cluster="tls", baseline="kvnode"),
+    ]
+    chosen = [one["name"] for one in summary_rows(rows)]
+    assert chosen == ["put", "second core", "first core", "first further", "worst"]
+
+
+def test_readme_has_rows_only_for_the_scenarios_that_were_measured() -> None:
+    failover = {"kvnode": {"outage_s": [0.4, 0.5, 0.9]}, "etcd": {"outage_s": [1.0, 1.2, 2.0]}}
+    measured = results(
+        row("put", rounds(200), rounds(100, anonymous_mib=[70])), scenarios={"failover": failover}
+    )
+    table, note = pages(measured)["README.md"]["summary"].split("\n\n")
+    assert table.splitlines() == [
+        "| Measurement | kvnode | etcd 3.5 |",
+        "| --- | ---: | ---: |",
+        "| Requests/s: put | 200 (×2.00) | 100 |",
+        "| Failover after `kill -9`, s | 0.50 | 1.20 |",
+        "| Memory per node: under load, MiB | 50.0 | 70.0 |",
+    ]
+    assert "in 0 of 1 workloads" in note
+
+
+@pytest.mark.parametrize("name", ["README.md", "docs/performance.md"])
+def test_page_shows_the_saved_results(name: str) -> None:
+    generated = pages(json.loads(RESULTS.read_text(encoding="utf-8")))[name]
+    page = (ROOT / name).read_text(encoding="utf-8")
+    assert page == refresh(page, generated), 'run make bench ARGS="compare --redraw"'
