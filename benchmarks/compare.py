@@ -40,7 +40,7 @@ from benchmarks.systems import PUT_STRONG, Etcd, Kvnode, etcd_program
 from benchmarks.workloads import WORKLOADS, Workload
 from tools.etcd import etcd_version
 
-DEFAULTS = {"rounds": 3, "seconds": 7.0}
+DEFAULTS = {"rounds": 3, "seconds": 6.0}
 """With these, the rounds of a workload span more than kvnode's flush interval of 30 s."""
 UNPUBLISHED = RESULTS.parents[1] / "build" / "results.json"
 """The results so far, which replace results.json only after a complete run."""
