@@ -54,5 +54,4 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - run: git config --global --add safe.directory "$PWD"
       - run: make tools
-      - run: apt-get install --yes postgresql golang-go golang-etcd-server-dev
       - run: make ${{ matrix.target }}
