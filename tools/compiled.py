@@ -66,6 +66,7 @@ CLIENT = (
 )
 SERVER = (
     "kvnode/api/admission.py",
+    "kvnode/api/auth/authorization.py",
     "kvnode/api/auth/authorizer.py",
     "kvnode/api/auth/kv_guard.py",
     "kvnode/api/auth/ownership.py",
@@ -158,6 +159,7 @@ SERVER = (
     "kvnode/runtime/deadlines.py",
     "kvnode/runtime/driver.py",
     "kvnode/runtime/incarnations.py",
+    "kvnode/runtime/next_iteration.py",
     "kvnode/runtime/prefetch.py",
     "kvnode/runtime/request_context.py",
     "kvnode/runtime/space.py",
@@ -225,6 +227,7 @@ SERVER = (
     "kvnode/types.py",
     "kvnode/watch/event_batch.py",
     "kvnode/watch/filter.py",
+    "kvnode/watch/output.py",
     "kvnode/watch/stream.py",
     "kvnode/watch/watcher.py",
     "kvnode/watch/watcher_group.py",
