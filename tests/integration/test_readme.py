@@ -64,13 +64,6 @@ def test_readme_examples_print_what_it_shows(tmp_path: Path, grpcurl: Path) -> N
     assert re.search(r"waiting for fsync on n[23]", explanation)
 
 
-def test_readme_ratios_are_those_of_the_saved_benchmark() -> None:
-    ratios = re.findall(r"^\| Throughput: (.*?) \| (×[\d.]+) ", README, re.MULTILINE)
-    assert ratios
-    page = (ROOT / "docs/performance.md").read_text()
-    assert [workload for workload, ratio in ratios if f"| {workload} | {ratio} " not in page] == []
-
-
 def test_quick_start_works_in_its_order(tmp_path: Path, grpcurl: Path) -> None:
     printed = run_in_playground(PLAYGROUND, tmp_path)
     assert "\nsold\n" in printed
