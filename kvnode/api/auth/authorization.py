@@ -6,14 +6,15 @@ Every call that is checked after its admission uses this, on the node's own port
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
-from kvnode.api.auth.authorizer import MethodAuthorizer
+from kvnode.api.auth.authorizer import MethodAuthorizer, Parsed
 from kvnode.api.auth.describe import describe
 from kvnode.api.validation.malformed import MalformedRequest
 from kvnode.errors import KvnodeError
 from kvnode.observability.outcomes import outcome_of
-from kvnode.security.authenticator import Authenticator
+from kvnode.observability.rpc import Metadata
+from kvnode.security.authenticator import Authenticator, Connection
 from kvnode.security.principal import Principal
 
 AUDITED_SIZE_MAX: Final = 4_096
@@ -31,10 +32,10 @@ class Authorization:
         authenticator: Authenticator,
         authorizer: MethodAuthorizer,
         caller: Principal,
-        connection: Any,
-        metadata: Any,
+        connection: Connection,
+        metadata: Metadata,
         peer: str,
-        request: Any,
+        request: Parsed | None,
     ) -> None:
         """Record what the call was admitted with. `request` is None for a stream."""
         self.caller = caller
