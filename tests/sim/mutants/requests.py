@@ -108,13 +108,13 @@ MUTANTS = (
         (
             Change(
                 "kvnode.routing.operation",
-                "        self.resume(then, outcome)\n",
-                '        is_lost = isinstance(outcome, KvnodeError) and "then lost" in outcome.message\n'
+                "        self._after_forward = None\n        if not (",
+                "        self._after_forward = None\n"
+                "        is_lost = isinstance(outcome, OutcomeUnknown) and 'no response' in outcome.message\n"
                 "        if is_lost and not self._index and self.services.driver.time() < self.deadline:\n"
                 "            self._index = 1\n"
                 "            self.resume(None, None)\n"
-                "            return\n"
-                "        self.resume(then, outcome)\n",
+                "        elif not (",
             ),
         ),
     ),
