@@ -123,8 +123,8 @@ class ShardAdmin:
         wanted = [request.shard] if request.HasField("shard") else list(self.replicas)
         response = cluster_pb2.SupersededResponse()
         for replica in (self.replicas[shard] for shard in wanted if shard in self.replicas):
-            response.total += replica.machine.superseded_total
-            for record in reversed(replica.machine.superseded.values()):
+            response.total += replica.machine.eventual.superseded_total
+            for record in reversed(replica.machine.eventual.superseded.values()):
                 response.writes.add(
                     operation_id=operation_id(replica.shard, record.origin, record.sequence)
                     + self.shard_map.operation_suffix,

@@ -115,7 +115,7 @@ class StatusHandlers:
             first_index=raft.log.first_index,
             state_hash=machine.state_hash,
             pending_eventual=replica.pending_writes.size,
-            superseded=machine.superseded_total,
-            keys=machine.keys,
+            superseded=machine.eventual.superseded_total,
+            keys=machine.rows.keys,
             lag={peer: raft.lag(peer) for peer in raft.progress},
         )

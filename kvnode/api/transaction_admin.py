@@ -102,7 +102,7 @@ class TransactionAdmin:
                     read_keys=locks.reads[:KEYS_SHOWN_MAX],
                     read_prefixes=[interval.start for interval in locks.ranges[:KEYS_SHOWN_MAX]],
                     waiting_eventual=sum(
-                        len(replica.machine.blocked_writes.at_key(key))
+                        len(replica.machine.eventual.blocked.at_key(key))
                         for key in (*locks.writes, *locks.reads)
                     ),
                     leader=replica.is_leader,

@@ -144,7 +144,7 @@ class BackupParticipant:
 
     def _can_snapshot(self, replica: Replica) -> bool:
         """Return True if the replica is an intact leader that knows all commits of earlier leaders."""
-        is_intact = replica.machine.corruption is None and not replica.installing
+        is_intact = replica.machine.rows.corruption is None and not replica.installing
         return replica.is_leader and leader.has_committed_in_term(replica.raft) and is_intact
 
     def _resume_commits(self) -> None:
@@ -181,7 +181,7 @@ class BackupParticipant:
             response.sequence_offset = max(response.sequence_offset, replica.machine.sequences.offset)
             response.commits.extend(commits_of(replica.machine, unresolved))
             response.votes[replica.shard].votes.extend(votes_of(replica.machine))
-            response.pending_eventual += replica.pending_writes.size + len(replica.machine.blocked_writes)
+            response.pending_eventual += replica.pending_writes.size + len(replica.machine.eventual.blocked)
         response.held_us = min(int((self._clock() - pause.since) * 1e6), (1 << 32) - 1)
         now = self._loop.time()
         self._backups[request.backup_id] = _Backup(readers, expires_at=now + SNAPSHOT_TTL, client_seen_at=now)

@@ -133,7 +133,7 @@ def restore(
     for state in states:
         state.applied = index
         state.applied_term = TERM
-        state.gc_threshold = index
+        state.rows.gc_threshold = index
         # A write that started earlier may be in the backup, so its retry must not be executed.
         state.clients.horizon = clock
         # Clients take their time from this node, which may be ahead of the other leaders.
@@ -240,7 +240,14 @@ class _Loader:
         ):
             shard = shard_of(key, len(self._states))
             state = self._states[shard]
-            new = Version(revision, created, version, hlc, revision, "", 0, value)
+            new = Version(
+                value,
+                revision=revision,
+                create_revision=created,
+                version=version,
+                hlc=hlc,
+                strong_index=revision,
+            )
             if old_lease:
                 lease = new.lease = self._replace_lease(old_lease, shard, ttl_ms)
                 rows[shard].append((LEASED + lease.to_bytes(8, "big") + key, b""))
@@ -254,4 +261,4 @@ class _Loader:
                 new.keyspace_lease = etcd_id_of(state.expiry, keyspace, new.lease)
                 keyspace.count_write(key, value, None)
             rows[shard].append((DATA + key, row_of(new)))
-            state.keys += 1
+            state.rows.keys += 1

@@ -99,10 +99,10 @@ class ShardSnapshot:
         self._end = successor(self._position) or b""
         self._rows = table.view(self._position, self._end)
         self._tree = table.newest_tree()
-        self.missing = 0 if prefix else state.keys
+        self.missing = 0 if prefix else state.rows.keys
         """The number of keys not read yet. If it is not 0 at the end, the store has lost rows."""
         self._staged = {
-            (txn, succeeded): (vote.index, effects_of(branch, state, {}))
+            (txn, succeeded): (vote.index, effects_of(branch, state.rows, {}))
             for txn, vote in state.transactions.prepared.items()
             for succeeded, branch in ((True, vote.part.then), (False, vote.part.otherwise))
             if vote.matched or not succeeded

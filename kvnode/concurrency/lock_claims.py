@@ -78,7 +78,7 @@ class ShardQueue:
                 prepared = transactions.prepared[txn]
                 branch = prepared.part.then if command.succeeded else prepared.part.otherwise
                 operations = [operation for operation in branch if key in written_keys([operation])]
-                for write in effects_of(operations, machine, {}):
+                for write in effects_of(operations, machine.rows, {}):
                     version = write.staged_version(prepared.index, command.committed_at)
                     self._work_queue.charge(len(branch) + read_cost(key, len(version.value or b"")))
                     return version

@@ -155,7 +155,7 @@ class KeyspaceWrite(StrongWrite):
 
     def locks_in(self, replica: Replica) -> Locks:
         """Return the locks on everything that the request may touch. The state machine checks them again."""
-        return commands.locks_of(replica.machine, self._write)
+        return commands.locks_of(replica.machine.transactions.locks, self._write)
 
     def command(self) -> Command:
         """Return the request as a command."""
@@ -305,7 +305,7 @@ class ReadKeys(KeyspaceRead):
         if deletion.conflicts_with(keyspace, self.request):  # The planner lets a serializable read pass.
             self.wait_for_writer(WaitForWriter(replica, keyspace.prefix, 0))
             return
-        evaluation = Evaluation(replica.machine, replica.machine.expiry, keyspace, self.request, False)
+        evaluation = Evaluation(replica.machine.rows, keyspace, self.request, False)
         evaluation.pauses_before_scans = self.services.prefetcher.is_cold
         self._run = _Run(replica, keyspace, evaluation, self.slices_of(replica, evaluation))
         if self._read_slice(self._run):

@@ -276,7 +276,7 @@ class KeyspaceWatcher:
         replica = self._replica
         if self._error is not None:
             raise self._error
-        if replica.waiters.is_closed or replica.machine.corruption is not None:
+        if replica.waiters.is_closed or replica.machine.rows.corruption is not None:
             raise no_replica_error(replica.me.node, replica.shard)
         if self._watchers.applied != replica.applied:
             self._watchers.advance()

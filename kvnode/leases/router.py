@@ -159,7 +159,7 @@ class LeaseRouter:
                 await asyncio.sleep(0)
             self.local.check_hosted(replica)
             try:
-                found = replica.machine.version(expected.key)
+                found = replica.machine.rows.version(expected.key)
             except CorruptRow:
                 continue  # An error would cost the caller its other leases. A later renewal checks the key.
             if found is None or (found.lease, found.revision) != (expected.lease, expected.revision):

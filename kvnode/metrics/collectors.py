@@ -199,8 +199,8 @@ def collect_shards(driver: Driver, snapshots: Snapshots) -> Iterator[Sample]:
             yield Sample(families.STALENESS, labels, staleness)
         for peer in raft.progress:
             yield Sample(families.REPLICATION_LAG, (*labels, peer), raft.lag(peer))
-        yield Sample(families.SUPERSEDED, labels, machine.superseded_total)
-        yield Sample(families.SHARD_KEYS, labels, machine.keys)
+        yield Sample(families.SUPERSEDED, labels, machine.eventual.superseded_total)
+        yield Sample(families.SHARD_KEYS, labels, machine.rows.keys)
     yield Sample(families.SNAPSHOTS_SENT, ("ok",), snapshots.sent)
     yield Sample(families.SNAPSHOTS_SENT, ("failed",), snapshots.not_sent)
     yield Sample(families.SNAPSHOTS_INSTALLED, ("ok",), snapshots.installed)
@@ -266,7 +266,9 @@ def collect_expiry(replicas: Replicas) -> Iterator[Sample]:
     yield Sample(families.EXPIRING, (), sum(expiry.keys for expiry in led))
     for shard, replica in replicas.items():
         yield Sample(families.EXPIRED, (str(shard),), replica.machine.expiry.expired_total)
-    yield Sample(families.TOMBSTONES, (), sum(replica.machine.tombstones for replica in replicas.values()))
+    yield Sample(
+        families.TOMBSTONES, (), sum(replica.machine.rows.tombstones for replica in replicas.values())
+    )
 
 
 def collect_security(authenticator: Authenticator) -> Iterator[Sample]:

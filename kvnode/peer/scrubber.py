@@ -89,10 +89,10 @@ class Scrubber(Subsystem):
                     why=reason,
                 )
                 self.store.corrupt_shards.pop(shard, None)
-            elif replica.machine.corruption is not None and _is_sole_voter(replica):
+            elif replica.machine.rows.corruption is not None and _is_sole_voter(replica):
                 raise Corrupt(f"shard {shard}: {reason}, and {NO_REPLICA_ADVICE}")
             elif (
-                replica.machine.corruption is not None
+                replica.machine.rows.corruption is not None
                 and replica.takes_proposals
                 and shard in self._repairing
             ):
@@ -106,7 +106,7 @@ class Scrubber(Subsystem):
     def every_second(self) -> None:
         """Repair the replicas that have stopped at a corrupt key next to their rows, in another side."""
         for shard, replica in self._replicas.items():
-            if replica.machine.corruption is not None and not replica.installing:
+            if replica.machine.rows.corruption is not None and not replica.installing:
                 self.store.corrupt_shards.setdefault(shard, "an entry needs a row next to a corrupt key")
 
     async def _scrub(self) -> None:

@@ -104,8 +104,8 @@ def _estimate_rows(replica: Replica) -> int:
     """Estimate the number of a shard's rows. `shard.row_layout` lists their kinds."""
     machine = replica.machine
     changes = sum(_estimate_changes(keyspace.info) for keyspace in machine.keyspaces.by_name.values())
-    superseded = min(machine.superseded_total, rules.SUPERSEDED_WRITES_PER_SHARD_MAX)
-    return machine.keys + 2 * machine.tombstones + machine.expiry.keys + superseded + changes
+    superseded = min(machine.eventual.superseded_total, rules.SUPERSEDED_WRITES_PER_SHARD_MAX)
+    return machine.rows.keys + 2 * machine.rows.tombstones + machine.expiry.keys + superseded + changes
 
 
 def _estimate_changes(info: KeyspaceInfo) -> int:

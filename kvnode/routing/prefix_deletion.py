@@ -44,7 +44,7 @@ class DeletePrefixPage(StrongWrite):
 
     def locks_in(self, replica: Replica) -> Locks:
         """Return the locks on the page as it is now. The state machine checks them again."""
-        return PrefixPage(replica.machine, self._command).locks
+        return PrefixPage(replica.machine.rows, self._command).locks
 
     def command(self) -> Command:
         """Return a `DeletePrefixCommand`."""

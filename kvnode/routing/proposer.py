@@ -136,7 +136,7 @@ class Proposer:
             self._space.admit_long_tombstone(replica, len(key))
         if not self._space.is_full:
             return True
-        version = replica.machine.version(key)
+        version = replica.machine.rows.version(key)
         return version is not None and version.value is not None
 
     def deletes_per_entry_max(self, count: int) -> int:
@@ -328,7 +328,7 @@ def _history_bytes(replica: Replica, request: KeyspaceRequest) -> int:
         if (put := operation.request_put) is not None:
             size_bytes += len(put.key) + len(put.value) + 3 * ROW_SIZE_BYTES
             if put.ignore_value and budget.left >= 0:
-                version = replica.machine.version(prefix_of(request.keyspace) + put.key)
+                version = replica.machine.rows.version(prefix_of(request.keyspace) + put.key)
                 kept_bytes = 0 if version is None else len(version.value or b"")
                 budget.reserve(write_cost(put.key, kept_bytes, version))
                 size_bytes += 2 * kept_bytes
@@ -356,7 +356,7 @@ def _replaced_bytes(replica: Replica, request: KeyspaceRequest, entry_size_bytes
     for key, new_bytes in written:
         if budget.left < 0:  # Applying the entry will refuse it.
             break
-        old = replica.machine.version(prefix_of(request.keyspace) + key)
+        old = replica.machine.rows.version(prefix_of(request.keyspace) + key)
         budget.reserve(write_cost(key, new_bytes, old))
         # A write in flight may replace the stored value first, probably with one of this write's size.
         size_bytes += max(new_bytes, 0 if old is None else len(old.value or b""))
@@ -374,7 +374,7 @@ def _kept_bytes(replica: Replica, command: Command) -> int:
     for operation in part.then + part.otherwise:
         put = operation.put
         if put is not None and put.keep_value and size_bytes <= rules.TRANSACTION_RESULTS_SIZE_BYTES_MAX:
-            version = replica.machine.version(put.key)
+            version = replica.machine.rows.version(put.key)
             size_bytes += 0 if version is None else len(version.value or b"")
     return size_bytes
 
@@ -393,15 +393,15 @@ def _verify_rows(replica: Replica, command: Command) -> None:
     """Read the command's rows, so that a corrupt one raises `CorruptRow` before the proposal."""
     machine = replica.machine
     if command.put is not None:
-        machine.version(command.put.key)
+        machine.rows.version(command.put.key)
         if command.put.sequential:
             _verify_sequences(replica, [command.put.key])
     elif command.delete is not None:
-        machine.version(command.delete.key)
+        machine.rows.version(command.delete.key)
     elif command.delete_prefix is not None:
-        PrefixPage(machine, command.delete_prefix)
+        PrefixPage(machine.rows, command.delete_prefix)
     elif command.keyspace is not None:
-        keyspace_commands.verify_rows(machine, command.keyspace)
+        keyspace_commands.verify_rows(machine.rows, command.keyspace)
     elif (part := part_of(command)) is not None:
         puts = [operation.put for operation in part.then + part.otherwise]
         _verify_sequences(replica, [put.key for put in puts if put is not None and put.sequential])
@@ -409,4 +409,4 @@ def _verify_rows(replica: Replica, command: Command) -> None:
         budget = Budget(machine.meter, rules.ENTRY_WORK_MAX)
         for key in locks.writes + locks.reads:
             if budget.left >= 0:
-                machine.version(key)
+                machine.rows.version(key)

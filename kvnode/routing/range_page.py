@@ -221,7 +221,7 @@ class _LocalPart(_Part):
         super().__init__()
         self._replica = replica
         self._reverse = request.reverse
-        self._rows = replica.machine.scan_rows(start, end, request.reverse)
+        self._rows = replica.machine.rows.scan_rows(start, end, request.reverse)
         is_tentative = request.consistency in (_EVENTUAL, _SESSION)
         self._pending = pending_keys(replica, start, end) if is_tentative else []
         """The remaining keys with pending writes. The next one is last."""

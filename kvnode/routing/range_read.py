@@ -213,9 +213,9 @@ class RangeRead(Operation):
             return None
         machine = replica.machine
         newest = max(
-            [version.effective_index for _, version in machine.scan(seen.start, seen.end)], default=0
+            [version.effective_index for _, version in machine.rows.scan(seen.start, seen.end)], default=0
         )
-        return prepare_index if max(newest, machine.gc_threshold) >= prepare_index else None
+        return prepare_index if max(newest, machine.rows.gc_threshold) >= prepare_index else None
 
     def _served(self, local: list[Replica]) -> list[Served]:
         request = self._request

@@ -193,17 +193,17 @@ class Router:
     def _operation(self, replica: Replica, origin: Origin, sequence: int) -> kv_pb2.OperationResponse:
         machine = replica.machine
         response = kv_pb2.OperationResponse(served=self.local.served(replica, EVENTUAL))
-        superseded = machine.superseded.get((origin, sequence))
+        superseded = machine.eventual.superseded.get((origin, sequence))
         if superseded is not None:
             response.state = kv_pb2.OPERATION_STATE_SUPERSEDED
             response.revision = superseded.revision
             response.key = superseded.key
             response.reason, response.superseded_by = superseded.outcome
-        elif key := machine.blocked_writes.key_of(origin, sequence):
+        elif key := machine.eventual.blocked.key_of(origin, sequence):
             response.state = kv_pb2.OPERATION_STATE_PENDING
             response.key = key
-        elif machine.sequenced[origin] >= sequence:
-            response.revision, response.key = machine.find_eventual(origin, sequence)
+        elif machine.eventual.sequenced[origin] >= sequence:
+            response.revision, response.key = machine.eventual.find(origin, sequence)
             kept = response.revision > 0
             response.state = kv_pb2.OPERATION_STATE_APPLIED if kept else kv_pb2.OPERATION_STATE_SETTLED
         elif replica.pending_writes.held(origin) >= sequence:

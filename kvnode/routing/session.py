@@ -159,7 +159,7 @@ def is_served_by(replica: Replica, seen: SessionPosition | None) -> bool:
 
 def _has(replica: Replica, origin: Origin, sequence: int) -> bool:
     return (
-        replica.machine.sequenced[origin] >= sequence
+        replica.machine.eventual.sequenced[origin] >= sequence
         or replica.pending_writes.visible_sequence(origin) >= sequence
     )
 
@@ -202,7 +202,7 @@ def _encode(
     if needed is not None:
         for origin, sequence in needed.items():
             # The applied index covers every write that this replica has applied.
-            if replica.machine.sequenced[origin] >= sequence:
+            if replica.machine.eventual.sequenced[origin] >= sequence:
                 revision = max(revision, replica.applied)
             else:
                 origins.append(

@@ -362,7 +362,7 @@ class EventualWrite(Operation):
         replica = plan.replica
         locks = self.services.locks
         if isinstance(request, IncrementRequest):
-            number_of(request.key, replica.machine.version(request.key))  # This raises `NotANumber`.
+            number_of(request.key, replica.machine.rows.version(request.key))  # This raises `NotANumber`.
         elif replica.machine.transactions.locks.writer(request.key) is not None and not self._has_waited:
             self._has_waited = True
             self.wait(partial(locks.wait_briefly, replica, request.key, self.context))

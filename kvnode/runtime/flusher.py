@@ -138,7 +138,7 @@ class Flusher(Subsystem):
         size_bytes = sum(
             r.raft.log.size_bytes_after(r.flushed) - r.raft.log.size_bytes_after(r.applied)
             for r in self._replicas.values()
-            if r.machine.corruption is None and r.shard not in self.replaced
+            if r.machine.rows.corruption is None and r.shard not in self.replaced
         )
         return size_bytes >= share * unflushed_entries_bytes_max(self.memtable_size_bytes)
 
@@ -235,7 +235,7 @@ class Flusher(Subsystem):
                     # to recognize a conflicting log.
                     flushed[shard] = replaced[shard] - 1
                     tables[shard].reset()
-                elif replica.machine.corruption is None:
+                elif replica.machine.rows.corruption is None:
                     flushed[shard] = replica.before_freeze()
                 else:
                     flushed[shard] = replica.flushed

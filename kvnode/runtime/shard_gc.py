@@ -86,7 +86,7 @@ class ShardGc(Subsystem):
                 driver.wake(shard)
             if replica.is_leader and replica.machine.keyspaces.by_name and not space.is_flush_behind():
                 self._collect_history(replica, count_max, is_due)
-            if replica.is_leader and (is_due or replica.machine.tombstones > count_max):
+            if replica.is_leader and (is_due or replica.machine.rows.tombstones > count_max):
                 if space.is_flush_behind():
                     return
                 live = [
@@ -115,7 +115,7 @@ class ShardGc(Subsystem):
         for name, deletion in due.items():
             with suppress(CorruptRow):
                 if verifies:
-                    verify_next_step(replica.machine, replica.machine.expiry, deletion)
+                    verify_next_step(replica.machine.rows, deletion)
                 replica.propose_step(name, StepWaiter(partial(self._continue_deletions, shard)))
                 driver.wake(shard)
 
@@ -135,7 +135,7 @@ class ShardGc(Subsystem):
         for keyspace in machine.keyspaces.by_name.values():
             if (deletion := keyspace.deletion) is not None:
                 next_key = deletion.ranges[deletion.finished_ranges].start
-                if self._space.needs_gc_for(machine.tombstones * delete_space(next_key, True)):
+                if self._space.needs_gc_for(machine.rows.tombstones * delete_space(next_key, True)):
                     return True
         return False
 

@@ -295,7 +295,7 @@ class Space:
             share_bytes = room_bytes // (2 * len(replicas))
             if replica.machine.keyspaces.by_name:
                 share_bytes += room_bytes // (2 * with_keyspaces)
-            replica.space_allowance = replica.machine.space.total + max(1, share_bytes)
+            replica.space_allowance = replica.machine.rows.space.total + max(1, share_bytes)
 
     def _grant_apply_room(self) -> None:
         """Let entries be applied until the next flush would be too large. The others wait for that flush."""
@@ -361,9 +361,11 @@ class Space:
         if not self._is_any_node_full():
             return False
         machines = [replica.machine for replica in self._driver.replicas.values()]
-        if sum(machine.tombstones for machine in machines) <= sum(machine.keys for machine in machines):
+        if sum(machine.rows.tombstones for machine in machines) <= sum(
+            machine.rows.keys for machine in machines
+        ):
             return False
-        return sum(machine.tombstone_bytes() for machine in machines) > self.capacity.reserve_bytes // 32
+        return sum(machine.rows.tombstone_bytes() for machine in machines) > self.capacity.reserve_bytes // 32
 
     def _set_full(self, is_full: bool) -> None:
         if is_full and not self.is_full:
@@ -720,7 +722,7 @@ class Space:
         Such a delete stores the key a second time, and a burst of them would use up the reserve. A shard
         without tombstones or writes in flight always accepts one.
         """
-        keys_bytes = (replica.machine.tombstones + replica.pending_writes.size) * key_size_bytes
+        keys_bytes = (replica.machine.rows.tombstones + replica.pending_writes.size) * key_size_bytes
         size_bytes = LONG_KEY_FACTOR * (keys_bytes + replica.proposals.size_bytes)
         if self.needs_gc_for(size_bytes):
             raise Overloaded(

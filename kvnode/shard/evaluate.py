@@ -6,8 +6,7 @@ part's results and its work are bounded.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Final, Protocol
+from typing import Final
 
 import xxhash
 
@@ -31,9 +30,10 @@ from kvnode.codec.messages import (
 )
 from kvnode.errors import InvalidRequest, PermissionDenied
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks, revision_lock_of
-from kvnode.shard.budget import Budget, WorkMeter, copy_cost, too_much_work, write_cost
+from kvnode.shard.budget import Budget, copy_cost, too_much_work, write_cost
 from kvnode.shard.counters import added, number_of
 from kvnode.shard.expiry import Expiry
+from kvnode.shard.rows import Rows
 from kvnode.shard.version import Version
 from kvnode.types import Hlc, Index
 
@@ -46,17 +46,6 @@ Operations = list[BatchOperation]
 Results = list[BatchResult]
 Versions = dict[bytes, Version | None]
 """The versions of keys that have already been read. None means that the key has no row."""
-
-
-class State(Protocol):
-    """The read-only view of a shard that evaluation needs. `StateMachine` implements it."""
-
-    gc_threshold: Index
-    expiry: Expiry
-    meter: WorkMeter
-
-    def version(self, key: bytes) -> Version | None: ...
-    def scan(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, Version]]: ...
 
 
 def prefix_interval(prefix: bytes) -> Interval:
@@ -126,22 +115,31 @@ class Write:
         created = old.create_revision if old is not None and existed else revision
         number = old.version + 1 if old is not None and existed else 1
         hlc = max(hlc, old.hlc + 1 if old else 0)
-        new = Version(revision, created, number, hlc, revision, "", 0, self.value, expires, lease)
+        new = Version(
+            self.value,
+            revision=revision,
+            create_revision=created,
+            version=number,
+            hlc=hlc,
+            strong_index=revision,
+            expires=expires,
+            lease=lease,
+        )
         new.keyspace_create_revision = old.keyspace_create_revision if old else 0
         return new
 
 
-def _version_of(key: bytes, state: State, known: Versions) -> Version | None:
-    return known[key] if key in known else state.version(key)
+def _version_of(key: bytes, rows: Rows, known: Versions) -> Version | None:
+    return known[key] if key in known else rows.version(key)
 
 
-def effects_of(operations: Operations, state: State, known: Versions) -> list[Write]:
+def effects_of(operations: Operations, rows: Rows, known: Versions) -> list[Write]:
     """Return the writes that the operations perform. The keys in `known` are not read again."""
     writes: list[Write] = []
     for operation in operations:
         if (put := operation.put) is not None:
-            old = _version_of(put.key, state, known)
-            lifetime = state.expiry.lifetime(put.ttl_ms, put.lease, old if put.keep_ttl else None)
+            old = _version_of(put.key, rows, known)
+            lifetime = rows.expiry.lifetime(put.ttl_ms, put.lease, old if put.keep_ttl else None)
             if not put.keep_value:
                 writes.append(Write(put.key, put.value, old, lifetime))
             elif old is not None and old.value is not None:
@@ -149,13 +147,13 @@ def effects_of(operations: Operations, state: State, known: Versions) -> list[Wr
                     lifetime = (old.expires, old.lease)
                 writes.append(Write(put.key, old.value, old, lifetime))
         elif (delete := operation.delete) is not None:
-            writes.append(Write(delete.key, None, _version_of(delete.key, state, known), (0, 0)))
+            writes.append(Write(delete.key, None, _version_of(delete.key, rows, known), (0, 0)))
         elif (increment := operation.increment) is not None:
-            old = _version_of(increment.key, state, known)
+            old = _version_of(increment.key, rows, known)
             total = added(increment, number_of(increment.key, old))
             if total is not None:
                 kept = old if keeps_ttl(increment) else None
-                lifetime = state.expiry.lifetime(increment.ttl_ms, 0, kept)
+                lifetime = rows.expiry.lifetime(increment.ttl_ms, 0, kept)
                 writes.append(Write(increment.key, b"%d" % total, old, lifetime))
     return writes
 
@@ -165,7 +163,7 @@ def keeps_ttl(increment: IncrementRequest) -> bool:
     return increment.keep_ttl is None or increment.keep_ttl
 
 
-def check_puts(operations: Operations, state: State) -> None:
+def check_puts(operations: Operations, rows: Rows) -> None:
     """Run the checks on a branch's puts that are possible only at apply time.
 
     Raises:
@@ -177,7 +175,7 @@ def check_puts(operations: Operations, state: State) -> None:
         if put is None:
             continue
         if put.lease:
-            state.expiry.check_lease(put.key, put.lease)
+            rows.expiry.check_lease(put.key, put.lease)
         if put.sequential and written_keys(operations).count(put.key) > 1:
             raise InvalidRequest(
                 "then",
@@ -222,16 +220,16 @@ def locks_of(part: TransactionPart | None, sequence_suffix: bytes = b"") -> Lock
     return Locks(tuple(writes), tuple(reads) if reads else (), tuple(ranges))
 
 
-def can_never_match(state: State, part: TransactionPart) -> bool:
+def can_never_match(rows: Rows, part: TransactionPart) -> bool:
     """Return True if one of the part's revision comparisons can never succeed again.
 
     A key's revision only grows, even when the key is deleted and created again. This is only a shortcut, so
     it stops after one step of work.
     """
-    budget = Budget(state.meter, rules.STEP_WORK_MAX)
+    budget = Budget(rows.meter, rules.STEP_WORK_MAX)
     for compare in part.compare:
         if budget.left > 0 and compare.revision and (compare.operator or EQUAL) == EQUAL:
-            version = state.version(compare.key)
+            version = rows.version(compare.key)
             if version is not None and version.revision > compare.revision:
                 return True
     return False
@@ -240,9 +238,9 @@ def can_never_match(state: State, part: TransactionPart) -> bool:
 class ReadSet:
     """Performs the reads of one part and records the versions that they depend on."""
 
-    def __init__(self, state: State) -> None:
-        self._state = state
-        self._budget = Budget(state.meter, rules.ENTRY_WORK_MAX)
+    def __init__(self, rows: Rows) -> None:
+        self._rows = rows
+        self._budget = Budget(rows.meter, rules.ENTRY_WORK_MAX)
         self._field = "compare"
         """The part of the request that an error about the budget names."""
         self.versions: Versions = {}
@@ -271,7 +269,7 @@ class ReadSet:
     def _record_read(self, key: bytes, version: Version | None) -> None:
         # A missing key may have been written, deleted and garbage-collected. A higher GC threshold is the
         # only trace of that.
-        index = version.effective_index if version is not None else self._state.gc_threshold
+        index = version.effective_index if version is not None else self._rows.gc_threshold
         self.newest = max(self.newest, index)
         self._reads.append((key, index))
 
@@ -281,7 +279,7 @@ class ReadSet:
         return version
 
     def _load(self, key: bytes) -> Version | None:
-        version = _version_of(key, self._state, self.versions)
+        version = _version_of(key, self._rows, self.versions)
         if version is None:
             self.versions[key] = None
         elif version.value is not None and key not in self.versions:
@@ -352,13 +350,13 @@ class ReadSet:
             else:
                 if operation.get is not None:
                     result = BatchResult(
-                        get=get_response(self._version(operation.get.key), self._state.expiry)
+                        get=get_response(self._version(operation.get.key), self._rows.expiry)
                     )
                 else:
                     result = BatchResult(range=self._range(operation.range or RangeRequest()))
                 result_bytes = len(result.encode())
                 size += result_bytes
-                self._state.meter.total += copy_cost(result_bytes)
+                self._rows.meter.total += copy_cost(result_bytes)
             if size > rules.TRANSACTION_RESULTS_SIZE_BYTES_MAX:
                 raise InvalidRequest(
                     field,
@@ -372,7 +370,7 @@ class ReadSet:
         version = self._version(request.key)
         number = number_of(request.key, version)
         total = added(request, number)
-        ttl_ms = None if version is None else self._state.expiry.left_ms(version)
+        ttl_ms = None if version is None else self._rows.expiry.left_ms(version)
         if total is not None:
             if ttl_ms is None or not keeps_ttl(request):
                 ttl_ms = request.ttl_ms or None
@@ -391,8 +389,8 @@ class ReadSet:
         size = 0
         last = b""
         self._record_read(request.prefix, None)
-        page = Budget(self._state.meter, rules.STEP_WORK_MAX)
-        for key, version in self._state.scan(*prefix_interval(request.prefix)):
+        page = Budget(self._rows.meter, rules.STEP_WORK_MAX)
+        for key, version in self._rows.scan(*prefix_interval(request.prefix)):
             value = version.value if version.value is not None and not request.keys_only else b""
             # End the page at half of the part's size limit, so that one range alone does not exceed it.
             large = size > 0 and 2 * (size + len(key) + len(value)) > rules.TRANSACTION_RESULTS_SIZE_BYTES_MAX
@@ -411,7 +409,7 @@ class ReadSet:
                     create_revision=version.create_revision,
                     version=version.version,
                     hlc=version.hlc,
-                    ttl_ms=self._state.expiry.left_ms(version),
+                    ttl_ms=self._rows.expiry.left_ms(version),
                     lease=version.lease,
                 )
                 response.items.append(item)

@@ -1,7 +1,7 @@
 """Decides which tombstones and watermarks a shard can garbage-collect. The leader checks once a second.
 
 A tombstone is collected once every live replica has applied it and no live node has an older pending eventual
-write. An older write that arrives afterwards is superseded (`StateMachine.gc_threshold`).
+write. An older write that arrives afterwards is superseded (`Rows.gc_threshold`).
 
 The watermarks of a node's earlier incarnations are retired once the node reports that all their writes are
 sequenced. That report stays true, because a node drops a pending write only after it has applied its entry.
@@ -47,18 +47,18 @@ def due(
     If `waits_for_pending` is False, the commands may cause pending eventual writes to be superseded.
     """
     commands = []
-    if machine.tombstones:
+    if machine.rows.tombstones:
         followers = [p for peer, p in raft.progress.items() if peer in live]
         floors = [min(p.applied, _report(p).base_min) for p in followers]
         up_to = min(
-            [holder.own_floor(machine.applied), machine.blocked_writes.floor(machine.applied), *floors]
+            [holder.own_floor(machine.applied), machine.eventual.blocked.floor(machine.applied), *floors]
         )
         if not waits_for_pending:
             # A deletion in steps blocks writes until its end, and needs the tombstones' space before then.
             is_deleting = any(each.deletion is not None for each in machine.keyspaces.by_name.values())
-            floor = machine.applied if is_deleting else machine.blocked_writes.floor(machine.applied)
+            floor = machine.applied if is_deleting else machine.eventual.blocked.floor(machine.applied)
             up_to = min([floor, *(p.applied for p in followers)])
-        horizon = machine.oldest_tombstones(count_max, up_to)
+        horizon = machine.rows.oldest_tombstones(count_max, up_to)
         if horizon:
             commands.append(replication_pb2.Command(collect=replication_pb2.CollectCommand(horizon=horizon)))
     oldest_pending = [Origin(holder.me.node, holder.oldest_pending_incarnation())]
@@ -66,7 +66,7 @@ def due(
         Origin(peer, _report(progress).incarnation_min) for peer, progress in raft.progress.items()
     ]
     for first in oldest_pending:
-        if machine.sequenced.has_before(first):
+        if machine.eventual.sequenced.has_before(first):
             retire = replication_pb2.RetireCommand(node=first.node, incarnation=first.incarnation - 1)
             commands.append(replication_pb2.Command(retire=retire))
     return commands

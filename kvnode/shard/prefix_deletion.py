@@ -6,14 +6,15 @@ from kvnode import rules
 from kvnode.codec.messages import DeletePrefixCommand
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.shard.budget import Budget, write_cost
-from kvnode.shard.evaluate import State, prefix_interval
+from kvnode.shard.evaluate import prefix_interval
+from kvnode.shard.rows import Rows
 from kvnode.shard.version import Version
 
 
 class PrefixPage:
     """The first keys with the command's prefix, from its `start`. The work to find them is bounded."""
 
-    def __init__(self, state: State, command: DeletePrefixCommand) -> None:
+    def __init__(self, rows: Rows, command: DeletePrefixCommand) -> None:
         self.versions: dict[bytes, Version] = {}
         self.next_start = b""
         """The first key that was not examined, or empty if the page reaches the end of the prefix."""
@@ -22,9 +23,9 @@ class PrefixPage:
         if self._end is not None and self._start >= self._end:
             self._start = self._end
             return
-        budget = Budget(state.meter, rules.STEP_WORK_MAX)
+        budget = Budget(rows.meter, rules.STEP_WORK_MAX)
         is_first = True
-        for key, version in state.scan(self._start, self._end):
+        for key, version in rows.scan(self._start, self._end):
             if len(self.versions) == command.limit or (budget.left < 0 and not is_first):
                 self.next_start = key
                 break

@@ -39,7 +39,7 @@ def read_key(replica: Replica, key: bytes, tentative: bool) -> VisibleVersion | 
 
     If `tentative` is set, the result includes the effect of pending eventual writes.
     """
-    return visible_version(replica, key, replica.machine.version(key), tentative)
+    return visible_version(replica, key, replica.machine.rows.version(key), tentative)
 
 
 def visible_version(
@@ -60,7 +60,7 @@ def _stored(replica: Replica, version: Version) -> VisibleVersion:
 
 def _overlay(replica: Replica, key: bytes, version: Version | None) -> VisibleVersion | None:
     # Blocked writes are in the log but have no effect yet, so they are overlaid like pending writes.
-    pending = [*replica.machine.blocked_writes.at_key(key), *replica.pending_writes.at_key(key)]
+    pending = [*replica.machine.eventual.blocked.at_key(key), *replica.pending_writes.at_key(key)]
     if not pending:
         return None
     visible: VisibleVersion | None = None
@@ -71,12 +71,16 @@ def _overlay(replica: Replica, key: bytes, version: Version | None) -> VisibleVe
         value = changed(visible.version if visible else version, write.change)
         if adds and value is None:
             continue
-        if adds or resolve_conflict(stamp, write.base, current, replica.machine.gc_threshold) is None:
-            strong_index = current.strong_index if current else replica.machine.gc_threshold
+        if adds or resolve_conflict(stamp, write.base, current, replica.machine.rows.gc_threshold) is None:
+            strong_index = current.strong_index if current else replica.machine.rows.gc_threshold
             latest = current.stamp if current and stamp.is_before(current.stamp) else stamp
             current = Current(latest, 0, strong_index)
             as_version = Version(
-                0, 0, 0, write.hlc, strong_index, write.origin.node, write.origin.incarnation, value
+                value,
+                hlc=write.hlc,
+                strong_index=strong_index,
+                node=write.origin.node,
+                incarnation=write.origin.incarnation,
             )
             before = (visible or (version and _stored(replica, version))) if write.keep_ttl else None
             ttl_ms = before.ttl_ms if before and before.ttl_ms is not None else write.ttl_ms or None
@@ -86,7 +90,7 @@ def _overlay(replica: Replica, key: bytes, version: Version | None) -> VisibleVe
 
 def pending_keys(replica: Replica, start: bytes, end: bytes | None) -> list[bytes]:
     """Return the sorted keys in [start, end) whose tentative version may differ from the stored one."""
-    blocked = replica.machine.blocked_writes
+    blocked = replica.machine.eventual.blocked
     if not replica.pending_writes.size and not blocked:
         return []
     keys = dict.fromkeys([*replica.pending_writes.pending_keys(), *blocked.keys()])
@@ -106,13 +110,13 @@ def count_live(
     cut = pending[pending_max] if len(pending) > pending_max else None
     if cut is not None:
         end = cut
-    count, rest = replica.machine.count(start, end, budget)
+    count, rest = replica.machine.rows.count(start, end, budget)
     if rest is None:
         rest = cut
     for key in pending:
         if rest is not None and key >= rest:
             break
-        version = replica.machine.version(key)
+        version = replica.machine.rows.version(key)
         visible = _overlay(replica, key, version)
         if visible is not None:
             count += (visible.version.value is not None) - (version is not None and version.value is not None)

@@ -277,7 +277,7 @@ class Replica:
         The reply is the `Write`, sent once it is durable on this node.
         """
         hlc = max(self.clock(), above + 1)
-        version = self.machine.version(key)
+        version = self.machine.rows.version(key)
         # Order the write after everything that this replica shows for the key, regardless of clock skew.
         # Otherwise a client's write could lose to a value that the client has read.
         if not isinstance(change, int):  # Increments are never superseded by timestamp.
@@ -290,7 +290,7 @@ class Replica:
 
     def _pending_at(self, key: bytes) -> list[Write]:
         """Return the key's eventual writes that have no effect yet, because they are blocked or pending."""
-        return [*self.machine.blocked_writes.at_key(key), *self.pending_writes.held_at_key(key)]
+        return [*self.machine.eventual.blocked.at_key(key), *self.pending_writes.held_at_key(key)]
 
     def _no_leader(self) -> NoLeader:
         name = self.raft.leader
@@ -320,7 +320,7 @@ class Replica:
             result.out_of_space = result.success
             # A snapshot can replace only committed entries.
             result.wants_snapshot = result.success and self.raft.disk_full and append.commit > result.index
-        elif not append.entries and (self.awaits_repair or self.machine.corruption is not None):
+        elif not append.entries and (self.awaits_repair or self.machine.rows.corruption is not None):
             # The leader is waiting for this replica to apply its backlog. It cannot before a repair, and the
             # repair may need a majority that includes it.
             result = self.raft.out_answers[-1].message
@@ -369,7 +369,7 @@ class Replica:
         Once they are durable, respond with the highest sequence number stored.
         """
         origin = Origin(batch.node, batch.incarnation)
-        held = self.machine.sequenced[origin]
+        held = self.machine.eventual.sequenced[origin]
         if held != EVERYTHING:
             if self.raft.disk_full:
                 batch = replication_pb2.EventualBatch(
@@ -483,14 +483,14 @@ class Replica:
         )
         self.flushed = self.applied
         self.raft.on_snapshot_installed(index, term, self._configuration())
-        for origin, sequence in self.machine.sequenced.items():
+        for origin, sequence in self.machine.eventual.sequenced.items():
             self.pending_writes.on_sequenced(origin, sequence)
         self._fail_proposals(lambda at, proposal: at <= index)
 
     def restore_pending(self, writes: Sequence[Write], now: Seconds) -> None:
         """Restore the pending eventual writes found on disk at startup. They may be in any order."""
         for write in sorted(writes, key=lambda w: (w.origin, w.sequence)):
-            self.pending_writes.restore(write, self.machine.sequenced[write.origin], now)
+            self.pending_writes.restore(write, self.machine.eventual.sequenced[write.origin], now)
 
     def mark_recovered_entries(self, mark: MarkEntry) -> None:
         """Pass the entries that are in the log now to `mark` while they are being applied."""
@@ -535,7 +535,7 @@ class Replica:
         Return True if such an entry is in flight. `is_urgent` means that the disk is full, so that all
         history must go.
         """
-        if not self.takes_proposals or self.machine.corruption is not None:
+        if not self.takes_proposals or self.machine.rows.corruption is not None:
             return False
         if self.applied < self._history_collected_at:
             return True
@@ -606,7 +606,7 @@ class Replica:
         ready.window_for = _drained(raft.out_window_for)
         ready.accepted = _drained(self._accepted)
         ready.replies = _drained(self._replies)
-        ready.settled = _drained(self.machine.settled)
+        ready.settled = _drained(self.machine.eventual.settled)
         ready.round_wanted = raft.round_wanted
         ready.more = more
         if raft.append_wanted:
@@ -617,7 +617,7 @@ class Replica:
     def _work_of(self, write: Write) -> int:
         """Return the work of applying an eventual write. An uncached old value counts as the largest one."""
         if self.lookahead is None or self.lookahead.is_cached(DATA + write.key):
-            return self.machine.work_of(write)
+            return self.machine.eventual.work_of(write)
         return write_cost(write.key, len(write.value) + limits.VALUE_SIZE_BYTES_MAX, None)
 
     def _on_reads_released(self) -> None:
@@ -674,7 +674,7 @@ class Replica:
     def _apply(self) -> bool:
         machine = self.machine
         raft = self.raft
-        if self.installing or self.awaits_repair or machine.corruption is not None:
+        if self.installing or self.awaits_repair or machine.rows.corruption is not None:
             return False
         if not self.may_apply:
             return machine.applied < raft.applicable

@@ -66,13 +66,18 @@ class Position(NamedTuple):
     term: Term
 
 
+def after_prefix(prefix: bytes) -> bytes:
+    """Return the first key after all rows of one kind."""
+    return bytes([prefix[0] + 1])
+
+
 def data_span(start: bytes, end: bytes | None, rows_max: int, work_max: int, reverse: bool = False) -> Span:
     """Return the span of the versions of the keys in [start, end). An `end` of None is unbounded."""
     return Span(DATA + start, _AFTER_DATA if end is None else DATA + end, rows_max, work_max, reverse)
 
 
 def counted_rows(start: bytes, end: bytes | None, budget: int) -> RowSet:
-    """Return the rows of one step of `StateMachine.count`, which reads many keys or fewer whole rows."""
+    """Return the rows of one step of `Rows.count`, which reads many keys or fewer whole rows."""
     keys = data_span(start, end, budget, budget)
     keys.keys_only = True
     rows = data_span(start, end, budget // 3, budget)

@@ -138,7 +138,7 @@ def _rows_of_maintenance(machine: StateMachine, command: Command) -> RowSet:
         return rows
     if command.collect is not None:
         end = _numbered(TOMBSTONE, command.collect.horizon + 1)
-        return [_index(_numbered(TOMBSTONE, machine.gc_threshold), end, rules.STEP_WORK_MAX)]
+        return [_index(_numbered(TOMBSTONE, machine.rows.gc_threshold), end, rules.STEP_WORK_MAX)]
     collect = command.keyspace_collect
     keyspace = None if collect is None else machine.keyspaces.by_name.get(collect.keyspace)
     if collect is None or keyspace is None:

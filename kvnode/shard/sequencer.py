@@ -69,7 +69,7 @@ class Sequencer:
             return []
         if self.due is None:
             self.due = now + self._gather_for
-        waiting = self._machine.blocked_writes
+        waiting = self._machine.eventual.blocked
         if now < self.due:
             return []
         if (
@@ -82,7 +82,7 @@ class Sequencer:
             return []
         room_bytes = UNLIMITED if room is None else room.bytes_to_sequence(self._pending.shard)
         writes = self._pending.next_to_sequence(
-            self._machine.sequenced,
+            self._machine.eventual.sequenced,
             limits.SEQUENCE_ENTRY_WRITES_MAX,
             limits.SEQUENCE_ENTRY_SIZE_BYTES_MAX,
             room_bytes,

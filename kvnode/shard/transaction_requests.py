@@ -31,6 +31,7 @@ from kvnode.protocol.two_phase_commit.messages import ABORTED, COMMITTED, FAILED
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.shard.apply_result import Decision
 from kvnode.shard.client_sessions import TxnResult
+from kvnode.shard.prepared_transactions import vote_of
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.transaction_table import AlreadyResolved, Locked, Vote
 
@@ -129,7 +130,7 @@ def status(request: TransactionStatusRequest, machine: StateMachine) -> Steps[Tr
     prepared = transactions.prepared.get(txn)
     if prepared is not None:
         try:
-            vote = machine.vote_of(prepared)
+            vote = vote_of(machine.rows, prepared)
         except InvalidRequest:  # A range has grown, because the tombstones that limited it were collected.
             vote = Vote(prepared.index, prepared.matched, [], [])
         command = prepared.command

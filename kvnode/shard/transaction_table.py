@@ -191,6 +191,11 @@ class TransactionTable:
         writers = self.locks.writers_within(interval)
         return min([self.prepared[txn].index for txn in writers if txn in self.prepared], default=0)
 
+    def blocking(self, wanted: Locks) -> Locked | None:
+        """Return the holders of the locks that conflict with `wanted`, or None if there are none."""
+        holders = self.locks.conflicts(wanted)
+        return Locked(holders) if holders else None
+
     def locked_since(self, holder: Txn) -> Index:
         """Return the index of a lock holder's vote. For a deletion it is 0, so that all readers wait."""
         prepared = self.prepared.get(holder)

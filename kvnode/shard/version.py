@@ -41,14 +41,15 @@ class Version(Value):
 
     def __init__(
         self,
-        revision: Index,
-        create_revision: Index,
-        version: int,
-        hlc: Hlc,
-        strong_index: Index,
-        node: NodeName,
-        incarnation: int,
         value: bytes | None,
+        *,
+        revision: Index = 0,
+        create_revision: Index = 0,
+        version: int = 0,
+        hlc: Hlc = 0,
+        strong_index: Index = 0,
+        node: NodeName = "",
+        incarnation: int = 0,
         expires: int = 0,
         lease: int = 0,
     ) -> None:
@@ -105,14 +106,15 @@ class Version(Value):
 
 
 def encode_version(
-    revision: Index,
-    create_revision: Index,
-    version: int,
-    hlc: Hlc,
-    strong_index: Index,
-    node: NodeName,
-    incarnation: int,
     value: bytes | None,
+    *,
+    revision: Index = 0,
+    create_revision: Index = 0,
+    version: int = 0,
+    hlc: Hlc = 0,
+    strong_index: Index = 0,
+    node: NodeName = "",
+    incarnation: int = 0,
     expires: int = 0,
     lease: int = 0,
     keyspace_revision: int = 0,
@@ -149,19 +151,19 @@ def encode_version(
 def row_of(v: Version) -> bytes:
     """Encode a `Version` as a table row."""
     return encode_version(
-        v.revision,
-        v.create_revision,
-        v.version,
-        v.hlc,
-        v.strong_index,
-        v.node,
-        v.incarnation,
         v.value,
-        v.expires,
-        v.lease,
-        v.keyspace_revision,
-        v.keyspace_create_revision,
-        v.keyspace_lease,
+        revision=v.revision,
+        create_revision=v.create_revision,
+        version=v.version,
+        hlc=v.hlc,
+        strong_index=v.strong_index,
+        node=v.node,
+        incarnation=v.incarnation,
+        expires=v.expires,
+        lease=v.lease,
+        keyspace_revision=v.keyspace_revision,
+        keyspace_create_revision=v.keyspace_create_revision,
+        keyspace_lease=v.keyspace_lease,
     )
 
 
@@ -192,16 +194,16 @@ def decode_version(row: bytes) -> Version:
         raise Corrupt(f"a version of {len(row)} bytes has the invalid flags {flags}")
     value = None if flags & _TOMBSTONE else row[begin:]
     version = Version(
-        _at(row, 1),
-        _at(row, 9),
-        _at(row, 17),
-        _at(row, 25),
-        _at(row, 33),
-        node,
-        _at(row, 41),
         value,
-        expires,
-        lease,
+        revision=_at(row, 1),
+        create_revision=_at(row, 9),
+        version=_at(row, 17),
+        hlc=_at(row, 25),
+        strong_index=_at(row, 33),
+        node=node,
+        incarnation=_at(row, 41),
+        expires=expires,
+        lease=lease,
     )
     if keyspace_at:
         version.keyspace_revision = read_i64_be(row, keyspace_at)

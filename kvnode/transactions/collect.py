@@ -135,7 +135,7 @@ class CollectPart(ShardRead):
 
     def serve(self, replica: Replica) -> None:
         """Evaluate the comparisons and both branches."""
-        read_set = ReadSet(replica.machine)
+        read_set = ReadSet(replica.machine.rows)
         part = self._part
         matched = read_set.matches(part.compare, [])
         then = read_set.results(part.then, 0) if matched else []

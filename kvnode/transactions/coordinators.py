@@ -310,7 +310,7 @@ class Coordinate(Operation):
             return
         if (
             may_skip_votes
-            and can_never_match(replica.machine, part)
+            and can_never_match(replica.machine.rows, part)
             and replica.machine.clients.look_up(request.request or RequestId()) is None
         ):
             # The request cannot have been executed before, because the entry that commits it also records its

@@ -196,7 +196,7 @@ class _ReadOneShard(ShardRead):
     def serve(self, replica: Replica) -> None:
         """Evaluate the transaction, and respond if it has seen a consistent state."""
         part = self._part
-        read_set = ReadSet(replica.machine)
+        read_set = ReadSet(replica.machine.rows)
         succeeded = read_set.matches(part.compare, [])
         results = (
             read_set.results(part.then, 0) if succeeded else read_set.results(part.otherwise, 0, "otherwise")

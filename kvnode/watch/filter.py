@@ -12,7 +12,7 @@ from kvnode.codec.messages import RangeRequest
 from kvnode.routing.ranges import range_bounds
 from kvnode.routing.responses import text_of
 from kvnode.shard.event_buffer import ORDINAL_MAX, Event, Source
-from kvnode.shard.state_machine import EVENTUAL
+from kvnode.shard.eventual_writes import EVENTUAL
 from kvnode.shard.version import Version, decode_version, is_tombstone
 from kvnode.types import Shard
 

@@ -17,8 +17,9 @@ from collections.abc import Iterator
 from kvapi.v1 import kv_pb2
 from kvnode import limits, rules
 from kvnode.shard.event_buffer import position_after
+from kvnode.shard.eventual_writes import EVENTUAL
 from kvnode.shard.row_layout import data_span
-from kvnode.shard.state_machine import EVENTUAL, StateMachine
+from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.version import Version, decode_version
 from kvnode.types import Index, Span
 from kvnode.watch.event_batch import ENCODE_US, EXAMINED_PER_BATCH_MAX, VISIT_US, Budget, is_full
@@ -100,7 +101,7 @@ class Scan:
             key = events.keys[offset]
             self._after_candidate = events.positions[offset], self._next
             yield key, self._replaced_by(offset) if key >= self._next and self._filter.has(key) else None
-        for key, version in self._state.scan(self._next, self._filter.end):
+        for key, version in self._state.rows.scan(self._next, self._filter.end):
             self._after_candidate = self._seen, key + b"\0"
             yield key, version
         self.is_done = True

@@ -31,8 +31,8 @@ from kvnode.shard.event_buffer import (
     last_complete_index,
     position_after,
 )
+from kvnode.shard.eventual_writes import source_of
 from kvnode.shard.replica import Replica
-from kvnode.shard.state_machine import source_of
 from kvnode.shard.version import encode_version
 from kvnode.types import Index, NodeName, Origin, Seconds, Shard
 from kvnode.watch.event_batch import (
@@ -402,7 +402,7 @@ class Watcher:
             self._tentative_read = {
                 origin: sequence
                 for origin, sequence in self._tentative_read.items()
-                if sequence > replica.machine.sequenced[origin]
+                if sequence > replica.machine.eventual.sequenced[origin]
             }
         response = kv_pb2.WatchResponse(state=EVENTS)
         size = 0
@@ -418,9 +418,7 @@ class Watcher:
                 break
             self._tentative_read[write.origin] = write.sequence
             if is_wanted:
-                row = encode_version(
-                    0, 0, 0, write.hlc, 0, "", 0, None if write.change is None else write.value
-                )
+                row = encode_version(None if write.change is None else write.value, hlc=write.hlc)
                 event = Event(0, write.key, row, None, source_of(write), None, 0.0)
                 if watch_filter.matches(event):
                     encoded = watch_filter.add_event(

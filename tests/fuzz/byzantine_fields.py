@@ -60,6 +60,6 @@ def _sanitize_batch(node: Node, batch: replication_pb2.EventualBatch) -> None:
     if replica is None:
         return
     origin = Origin(batch.node, batch.incarnation)
-    batch.sequenced = min(batch.sequenced, replica.machine.sequenced[origin])
+    batch.sequenced = min(batch.sequenced, replica.machine.eventual.sequenced[origin])
     if batch.incarnation == 1:
         del batch.writes[:]

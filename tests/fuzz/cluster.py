@@ -209,13 +209,13 @@ class Cluster:
                 if (
                     replica.pending_writes.size
                     or machine.transactions.prepared
-                    or len(machine.blocked_writes)
+                    or len(machine.eventual.blocked)
                     or replica.proposals
                 ):
                     return (
                         f"{name}, shard {shard}: {replica.pending_writes.size} eventual writes pending, "
                         f"{list(machine.transactions.prepared)} prepared, "
-                        f"{len(machine.blocked_writes)} waiting"
+                        f"{len(machine.eventual.blocked)} waiting"
                     )
                 if not raft.log.last_index == raft.commit == replica.applied:
                     return (

@@ -58,8 +58,8 @@ def read_all(found: Rows) -> StateMachine:
     StateMachine.position(machine.table.get(META))
     for key, _ in found:
         if key.startswith(DATA):
-            machine.version(key[1:])
-    assert len(list(machine.scan(b"", None))) == sum(key.startswith(DATA) for key, _ in found)
+            machine.rows.version(key[1:])
+    assert len(list(machine.rows.scan(b"", None))) == sum(key.startswith(DATA) for key, _ in found)
     return machine
 
 

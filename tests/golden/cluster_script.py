@@ -222,7 +222,7 @@ class ScriptCluster(PureCluster):
 
     def do_get(self, name: str, key: str) -> None:
         """Print the node's applied version of a key."""
-        version = self.nodes[name].replica.machine.version(key.encode())
+        version = self.nodes[name].replica.machine.rows.version(key.encode())
         if version is None:
             self.emit("  not found")
         else:
@@ -235,14 +235,14 @@ class ScriptCluster(PureCluster):
         node, incarnation, sequence = operation.split(".")
         replica = self.nodes[name].replica
         origin = Origin(node, int(incarnation))
-        superseded = replica.machine.superseded.get((origin, int(sequence)))
+        superseded = replica.machine.eventual.superseded.get((origin, int(sequence)))
         if superseded is not None:
             reason = kv_pb2.SupersededReason.Name(superseded.outcome.reason).removeprefix(
                 "SUPERSEDED_REASON_"
             )
             self.emit(f"  superseded at {superseded.revision}: {reason} by {superseded.outcome.by}")
-        elif replica.machine.sequenced[origin] >= int(sequence):
-            self.emit(f"  applied at {replica.machine.find_eventual(origin, int(sequence))[0]}")
+        elif replica.machine.eventual.sequenced[origin] >= int(sequence):
+            self.emit(f"  applied at {replica.machine.eventual.find(origin, int(sequence))[0]}")
         else:
             self.emit("  pending" if replica.pending_writes.held(origin) >= int(sequence) else "  unknown")
 

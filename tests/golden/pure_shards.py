@@ -249,7 +249,7 @@ class PureShards:
             seen = SimpleNamespace(
                 transactions=TransactionTable(),
                 locks_for=locks_of,
-                vote_of=shard.machine.vote_of,
+                rows=shard.machine.rows,
                 clients=shard.machine.clients,
             )
         steps = STEPS[type(request)](request, seen)

@@ -147,7 +147,9 @@ class Schedule(PureShards):
             transactions = shard.machine.transactions
             assert not transactions.locks, f"shard {shard.number} has locks left"
             assert not transactions.size_bytes
-            assert not len(shard.machine.blocked_writes), f"shard {shard.number} has blocked eventual writes"
+            assert not len(shard.machine.eventual.blocked), (
+                f"shard {shard.number} has blocked eventual writes"
+            )
             assert not shard.queue
             shard.check()
         found = {name: self._balance(name) for name in self.accounts}
@@ -179,7 +181,7 @@ class Schedule(PureShards):
         self.history.append(f"{self.time_ms} {what}")
 
     def _balance(self, account: str) -> int:
-        version = self.shards[int(account[-1])].machine.version(account.encode())
+        version = self.shards[int(account[-1])].machine.rows.version(account.encode())
         assert version is not None
         assert version.value is not None
         return int(version.value)

@@ -221,17 +221,18 @@ def shard_facts(shard: PureShard) -> dict[str, str]:
     machine = shard.machine
     transactions = shard.machine.transactions
     facts: dict[str, str] = {}
-    for key, version in machine.scan(b"", None):
+    for key, version in machine.rows.scan(b"", None):
         value = "deleted" if version.value is None else repr(version.value.decode())
         facts[key.decode()] = f"{value} at {version.revision}" + f" from {version.node}" * bool(version.node)
     facts |= transaction_facts(transactions)
     for key, holders in sorted(holders_of(transactions).items()):
         facts[f"{key} locked by"] = " ".join(holders)
-    for key in sorted(machine.blocked_writes.keys()):
+    for key in sorted(machine.eventual.blocked.keys()):
         facts[f"{key.decode()} blocks"] = " ".join(
-            f"{w.origin.node}.{w.origin.incarnation}.{w.sequence}" for w in machine.blocked_writes.at_key(key)
+            f"{w.origin.node}.{w.origin.incarnation}.{w.sequence}"
+            for w in machine.eventual.blocked.at_key(key)
         )
-    for (origin, sequence), record in machine.superseded.items():
+    for (origin, sequence), record in machine.eventual.superseded.items():
         reason = kv_pb2.SupersededReason.Name(record.outcome.reason).removeprefix("SUPERSEDED_REASON_")
         facts[f"{origin.node}.{origin.incarnation}.{sequence}"] = f"superseded at {record.revision}: {reason}"
     return facts

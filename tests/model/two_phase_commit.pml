@@ -225,7 +225,7 @@ proctype OtherRequests() provided (!has_recovered) {
     od
 }
 
-/* ---- a shard: kvnode/shard/transaction_requests.py and state_machine.py ------------------------------------ */
+/* ---- a shard: kvnode/shard/transaction_requests.py and prepared_transactions.py ---------------------------- */
 
 /* TransactionTable._remember */
 inline remember(t, s, decided) {
@@ -233,7 +233,7 @@ inline remember(t, s, decided) {
     attempt[t].state[s] = (s == ANCHOR && is_commit(decided) && BUG != FORGET_EARLY -> UNRESOLVED : ENDED)
 }
 
-/* TransactionTable._release and StateMachine._end, for an attempt that is prepared */
+/* TransactionTable._release and PreparedTransactions._end, for an attempt that is prepared */
 inline release_and_apply(t, s, decided) {
     check(ATOMICITY, attempt[t].applied == NONE || attempt[t].applied == decided);
     check(ATOMICITY, decided == ABORT || attempt[t].voted == ALL_SHARDS);
@@ -249,7 +249,7 @@ inline release_and_apply(t, s, decided) {
     remember(t, s, decided)
 }
 
-/* transaction_requests.prepare, StateMachine._on_prepare, _check_request and _vote */
+/* transaction_requests.prepare, PreparedTransactions.on_prepare, _check_request and _vote */
 inline prepare(t, s) {
     if
     :: attempt[t].state[s] == PREPARED -> answer = PREPARED
@@ -275,7 +275,7 @@ inline prepare(t, s) {
     printf("attempt %d: shard %d answers a prepare with %e\n", t, s, answer)
 }
 
-/* transaction_requests.decide, StateMachine._on_decide and TransactionTable.on_decide */
+/* transaction_requests.decide, PreparedTransactions.on_decide and TransactionTable.on_decide */
 inline decide(t, requested) {
     if
     :: attempt[t].state[ANCHOR] == INIT -> remember(t, ANCHOR, ABORT)
@@ -300,7 +300,7 @@ inline decide(t, requested) {
 #define cannot_tell (BUG != OLD_DECIDE && \
     (!is_new || (prepared_for_request != 0 && BUG != DECIDE_IGNORES_PREPARED)))
 
-/* transaction_requests.status with `push`, and StateMachine._on_resolve with `unless_voted` */
+/* transaction_requests.status with `push`, and PreparedTransactions.on_resolve with `unless_voted` */
 inline status(t, s) {
     if
     :: attempt[t].state[s] == INIT ->
@@ -313,7 +313,7 @@ inline status(t, s) {
     fi
 }
 
-/* transaction_requests.resolve, StateMachine._on_resolve and TransactionTable.on_resolve */
+/* transaction_requests.resolve, PreparedTransactions.on_resolve and TransactionTable.on_resolve */
 inline resolve(t, s, decided) {
     printf("attempt %d: shard %d is asked to resolve it with %e\n", t, s, decided);
     check(RESOLVE_MATCHES_OUTCOME,

@@ -101,7 +101,7 @@ def describe_restore_mismatch(
     found = {}
     for shard in range(config.cluster.shards):
         state = StateMachine(Table(shard, store))
-        for key, version in state.scan(b"", None):
+        for key, version in state.rows.scan(b"", None):
             if shard_of(key, config.cluster.shards) != shard or version.revision > state.applied:
                 return (
                     f"shard {shard} begins at index {state.applied}, "

@@ -28,6 +28,8 @@ HOOKED = {
     "kvnode/protocol/raft/core.py": ("Raft", ("on_heartbeat", "on_request_vote")),
     "kvnode/routing/leader_client.py": ("LeaderClient", ("ask",)),
     "kvnode/shard/event_buffer.py": ("EventBuffer", ("evict",)),
+    "kvnode/shard/eventual_writes.py": ("EventualWrites", ("_apply",)),
+    "kvnode/shard/prepared_transactions.py": ("PreparedTransactions", ("_end", "_vote")),
     "kvnode/shard/proposals.py": ("Proposals", ("add",)),
     "kvnode/shard/replica.py": (
         "Replica",
@@ -42,10 +44,9 @@ HOOKED = {
             "ready",
         ),
     ),
-    "kvnode/shard/state_machine.py": (
-        "StateMachine",
-        ("_collect", "_end", "_eventual", "_record", "_vote", "_write", "apply", "reload"),
-    ),
+    "kvnode/shard/result_recorder.py": ("ResultRecorder", ("record",)),
+    "kvnode/shard/row_writer.py": ("RowWriter", ("collect", "write")),
+    "kvnode/shard/state_machine.py": ("StateMachine", ("apply", "reload")),
     "kvnode/storage/wal.py": ("Wal", ("truncate", "write")),
 }
 """The compiled methods that checks and crash points wrap, with their module and class."""

@@ -74,11 +74,11 @@ def disagreement(world: World) -> str:
                 ][:5]
                 return f"shard {shard}: {name} still has {replica.pending_writes.size} pending writes: {held}"
             machine = replica.machine
-            if machine.transactions.prepared or len(machine.blocked_writes):
+            if machine.transactions.prepared or len(machine.eventual.blocked):
                 locked = list(map(str, machine.transactions.prepared))
                 return (
                     f"shard {shard}: {name} holds locks for {locked}, "
-                    f"{len(machine.blocked_writes)} eventual writes wait for them"
+                    f"{len(machine.eventual.blocked)} eventual writes wait for them"
                 )
             raft = replica.raft
             if raft.log.last_index != raft.commit or replica.applied != raft.commit:

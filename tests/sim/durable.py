@@ -186,7 +186,7 @@ class DurableNode:
                 missing.append(f"entry {index} of term {expected} became term {raft.log.term(index)}")
         held = {(w.origin.node, w.origin.incarnation, w.sequence) for w in replica.pending_writes.writes()}
         for origin, sequences in model.eventual.items():
-            placed = machine.sequenced[origin]
+            placed = machine.eventual.sequenced[origin]
             for sequence in sequences:
                 if sequence > placed and (*origin, sequence) not in held:
                     missing.append(f"eventual write {origin} {sequence} is lost (its watermark is {placed})")

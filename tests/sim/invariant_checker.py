@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvapi.v1 import election_pb2, kv_pb2, replication_pb2
@@ -33,6 +34,7 @@ from kvnode.types import Entry, Hlc, Index, NodeName, Origin, Shard, Term
 
 from .coroutine_hooks import watch_backups, watch_deadlines
 from .durable import removed_shards
+from .handler_hooks import on_each_load
 from .history import AppliedWrite
 from .leader_invariants import LeaderInvariants
 from .limit_invariants import LimitInvariants
@@ -206,7 +208,7 @@ class InvariantChecker:
         node.core.replica_set.open = open_and_watch  # type: ignore[method-assign]
 
     def _watch_replica(self, sim: SimNode, node: Node, replica: Replica) -> None:
-        self._watch_writes(replica)
+        on_each_load(replica.machine, partial(self._watch_writes, replica))
         self._watch_tokens(node, replica)
         machine = replica.machine
         ready = replica.ready
@@ -352,9 +354,9 @@ class InvariantChecker:
         """Record which writes take effect or are superseded, when the first replica applies their entry."""
         machine = replica.machine
         shard = replica.shard
-        write = machine._write
-        place_eventual = machine._eventual
-        collect = machine._collect
+        write = machine._writer.write
+        place_eventual = machine.eventual._apply
+        collect = machine._writer.collect
         placed: list[Write] = []
         """The eventual write that is being applied, if any."""
 
@@ -379,22 +381,15 @@ class InvariantChecker:
             for listener in self.on_written:
                 listener(written[-1], machine.events.source.cause)
 
-        def write_and_note(
-            revision: Index,
-            key: bytes,
-            value: bytes | None,
-            old: Version | None,
-            hlc: int,
-            strong: Index,
-            *origin: Any,
-        ) -> None:
-            write(revision, key, value, old, hlc, strong, *origin)
+        def write_and_note(key: bytes, value: bytes | None, old: Version | None, **fields: Any) -> None:
+            write(key, value, old, **fields)
+            revision = fields["revision"]
             if is_first():
                 note("delete" if value is None else "put", key, value, old, bool(placed), revision)
             # Increments, expiring keys and keyspaces are checked by their own workloads.
             if is_first() and not (placed and placed[0].adds) and not key.startswith((b"ttl/", b"etcd/")):
                 applied = AppliedWrite(
-                    key, revision, hlc, not placed, forgotten=old is None, place=machine.applied + 1
+                    key, revision, fields["hlc"], not placed, forgotten=old is None, place=machine.applied + 1
                 )
                 if placed:
                     applied = self._note_eventual(shard, revision, placed[0], applied)
@@ -410,7 +405,7 @@ class InvariantChecker:
             self.stamps[self.operation_id(shard, origin, eventual.sequence)] = Timestamps(
                 eventual.hlc, min(eventual.hlc, now + SKEW)
             )
-            lost = machine.superseded.get((origin, eventual.sequence))
+            lost = machine.eventual.superseded.get((origin, eventual.sequence))
             if lost is not None and lost.revision == index and is_first():
                 self.superseded[self.operation_id(shard, origin, eventual.sequence)] = (
                     index,
@@ -421,11 +416,11 @@ class InvariantChecker:
 
         def collect_and_note(horizon: Index) -> None:
             collect(horizon)
-            self.horizons.setdefault(shard, {})[machine.gc_threshold] = None
+            self.horizons.setdefault(shard, {})[machine.rows.gc_threshold] = None
 
-        machine._write = write_and_note  # type: ignore[method-assign]
-        machine._eventual = place_and_note  # type: ignore[method-assign]
-        machine._collect = collect_and_note  # type: ignore[method-assign]
+        machine._writer.write = write_and_note  # type: ignore[method-assign]
+        machine.eventual._apply = place_and_note  # type: ignore[method-assign]
+        machine._writer.collect = collect_and_note  # type: ignore[method-assign]
 
     def _note_eventual(
         self, shard: Shard, revision: Index, write: Write, applied: AppliedWrite
@@ -510,7 +505,7 @@ class InvariantChecker:
                 replica = sim.node.replicas.get(held.shard)
                 if replica is None:  # The replica has been removed in the meantime.
                     continue
-                placed = replica.machine.sequenced[origin]
+                placed = replica.machine.eventual.sequenced[origin]
                 known = durable.shard(held.shard).eventual.get(origin, {})
                 if any(sequence not in known for sequence in range(placed + 1, held.held + 1)):
                     self._world.violate(

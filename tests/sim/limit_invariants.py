@@ -69,11 +69,11 @@ def state_machine_tables(replica: Replica) -> Iterator[Queue]:
     in_flight = limits.SEQUENCE_ENTRIES_IN_FLIGHT_MAX * limits.SEQUENCE_ENTRY_WRITES_MAX
     yield (
         "blocked eventual writes",
-        len(machine.blocked_writes),
+        len(machine.eventual.blocked),
         limits.TRANSACTION_WAITING_EVENTUAL_MAX + in_flight,
     )
-    yield "superseded writes", len(machine.superseded), rules.SUPERSEDED_WRITES_PER_SHARD_MAX
-    yield "sequenced eventual writes", len(machine.recent_eventual), limits.SEQUENCED_WRITES_PER_SHARD_MAX
+    yield "superseded writes", len(machine.eventual.superseded), rules.SUPERSEDED_WRITES_PER_SHARD_MAX
+    yield "sequenced eventual writes", len(machine.eventual.recent), limits.SEQUENCED_WRITES_PER_SHARD_MAX
 
 
 class NodeQueues:
@@ -140,7 +140,7 @@ def nonempty_queues(node: Node) -> Iterator[str]:
                 not future.done() for _, _, future in node.serving.local._ack_waiters.get(shard, ())
             ),
             "eventual writes": replica.pending_writes.size,
-            "blocked eventual writes": len(replica.machine.blocked_writes),
+            "blocked eventual writes": len(replica.machine.eventual.blocked),
             "prepared transactions": len(replica.machine.transactions.prepared),
             "unresolved commits": len(replica.machine.transactions.unresolved_commits),
         }

@@ -374,7 +374,7 @@ class SimNode:
         shard, origin, sequence = parse_operation_id(operation)
         if origin != node.me or sequence in self.durable.shard(shard).eventual.get(origin, {}):
             return
-        if shard in node.replicas and node.replicas[shard].machine.sequenced[origin] < sequence:
+        if shard in node.replicas and node.replicas[shard].machine.eventual.sequenced[origin] < sequence:
             self.world.violate(
                 "an eventual write is durable before it is acknowledged", f"{self.name}: {operation}"
             )

@@ -29,7 +29,15 @@ def _hooked_objects(node: Node) -> Iterator[object]:
     yield node.serving.two_phase.pushes.leaders
     for replica in node.replicas.values():
         yield from (replica, replica.raft, replica.proposals, replica.lease_clock)
-        yield from (replica.machine, replica.machine.events)
+        machine = replica.machine
+        yield from (
+            machine,
+            machine.events,
+            machine.eventual,
+            machine._prepared,
+            machine._results,
+            machine._writer,
+        )
 
 
 def _record_counts(check: object) -> Iterator[tuple[str, int]]:
@@ -50,9 +58,9 @@ def observe(scenario: str, seed: str) -> dict[str, Any]:
     checkers: list[InvariantChecker] = []
     start = Node.start
 
-    def count(name: str, hook: Callable[..., object], *args: object) -> object:
+    def count(name: str, hook: Callable[..., object], *args: object, **options: object) -> object:
         calls[name] += 1
-        return hook(*args)
+        return hook(*args, **options)
 
     def start_counting(node: Node) -> None:
         for hooked in _hooked_objects(node):

@@ -164,7 +164,7 @@ class RaftInvariants:
         replica = sim.node.core.replica_set.stored.get(shard) if sim.node is not None else None
         for origin, sequences in sim.durable.shard(shard).eventual.items():
             for sequence in sequences:
-                if replica is not None and replica.machine.sequenced[origin] >= sequence:
+                if replica is not None and replica.machine.eventual.sequenced[origin] >= sequence:
                     # It is committed, but the checker records no timestamp for it while it is blocked by a
                     # lock.
                     continue
@@ -266,7 +266,7 @@ class RaftInvariants:
         holders = []
         for name, other in self._world.nodes.items():
             replica = other.node.replicas.get(shard) if other.node is not None else None
-            if replica is not None and replica.machine.sequenced[origin] >= sequence:
+            if replica is not None and replica.machine.eventual.sequenced[origin] >= sequence:
                 return
             if other.lost or sequence in other.durable.shard(shard).eventual.get(origin, {}):
                 holders.append(name)

@@ -9,12 +9,14 @@ the guarantee. It changes no state and draws no random numbers.
 from __future__ import annotations
 
 from bisect import bisect_right
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvapi.v1 import kv_pb2
 from kvcommon.hashing import shard_of
 from kvnode.types import Index, Seconds, Shard
 
+from .handler_hooks import on_each_load
 from .loop import MONOTONIC_DRIFT_MAX
 
 if TYPE_CHECKING:
@@ -46,22 +48,27 @@ class Staleness:
     def watch(self, replica: Replica) -> None:
         """Record what this replica applies."""
         machine = replica.machine
-        write = replica.machine._write
         apply = replica.machine.apply
         shard = replica.shard
-
-        def write_and_note(revision: Index, key: bytes, value: bytes | None, *rest: Any) -> None:
-            write(revision, key, value, *rest)
-            if machine.applied >= self.first_index + len(self._times.get(shard, ())):
-                self.on_write(key, machine.applied + 1, revision, deleted=value is None)
 
         def apply_and_note(entry: Any) -> Any:
             result = apply(entry)
             self.on_applied(shard, machine.applied)
             return result
 
-        machine._write = write_and_note  # type: ignore[method-assign]
         machine.apply = apply_and_note  # type: ignore[method-assign]
+        on_each_load(machine, partial(self._watch_writes, replica))
+
+    def _watch_writes(self, replica: Replica) -> None:
+        machine = replica.machine
+        write = machine._writer.write
+
+        def write_and_note(key: bytes, value: bytes | None, old: Any, **fields: Any) -> None:
+            write(key, value, old, **fields)
+            if machine.applied >= self.first_index + len(self._times.get(replica.shard, ())):
+                self.on_write(key, machine.applied + 1, fields["revision"], deleted=value is None)
+
+        machine._writer.write = write_and_note  # type: ignore[method-assign]
 
     def on_write(self, key: bytes, place: Index, revision: Index, *, deleted: bool) -> None:
         """Record a write of the entry at index `place`, when it is first applied."""

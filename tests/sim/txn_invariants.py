@@ -7,6 +7,7 @@ commands, independently of the product. They change no state and draw no random 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvapi.v1 import two_phase_commit_pb2
@@ -14,6 +15,7 @@ from kvnode.codec.messages import DecideRequest, RequestId
 from kvnode.types import Index, Shard, Txn
 from tests.support.messages import to_library
 
+from .handler_hooks import on_each_load
 from .history import Violation
 
 if TYPE_CHECKING:
@@ -86,12 +88,15 @@ class TxnInvariants:
 
     def watch(self, sim: SimNode, replica: Replica) -> None:
         """Check everything that this replica applies."""
+        on_each_load(replica.machine, partial(self._wrap_handlers, sim, replica))
+
+    def _wrap_handlers(self, sim: SimNode, replica: Replica) -> None:
         machine = replica.machine
         shard = replica.shard
-        write = machine._write
-        resolve = machine._end
-        record = machine._record
-        vote = machine._vote
+        write = machine._writer.write
+        resolve = machine._prepared._end
+        record = machine._results.record
+        vote = machine._prepared._vote
 
         def vote_and_note(index: Index, txn: Txn, prepare: Any) -> Any:
             result = vote(index, txn, prepare)
@@ -99,11 +104,11 @@ class TxnInvariants:
                 self._votes.setdefault(txn, {})[shard] = len(prepare.participants)
             return result
 
-        def write_and_check(revision: Index, key: bytes, value: bytes | None, *rest: Any) -> None:
+        def write_and_check(key: bytes, value: bytes | None, old: Any, **fields: Any) -> None:
             self._check_unlocked(sim, replica, key)
             if self.values_are_unique and value is not None and value != REPEATABLE_VALUE:
                 self._check_written_once(sim, shard, key, value, machine.applied + 1)
-            write(revision, key, value, *rest)
+            write(key, value, old, **fields)
 
         def end_and_check(
             index: Index,
@@ -137,10 +142,10 @@ class TxnInvariants:
                 self._world.violate("a request is executed once", message)
             record(index, request, result)
 
-        machine._write = write_and_check  # type: ignore[method-assign]
-        machine._vote = vote_and_note  # type: ignore[method-assign]
-        machine._end = end_and_check  # type: ignore[method-assign]
-        machine._record = record_and_check  # type: ignore[method-assign]
+        machine._writer.write = write_and_check  # type: ignore[method-assign]
+        machine._prepared._vote = vote_and_note  # type: ignore[method-assign]
+        machine._prepared._end = end_and_check  # type: ignore[method-assign]
+        machine._results.record = record_and_check  # type: ignore[method-assign]
 
     def _check_written_once(self, sim: SimNode, shard: Shard, key: bytes, value: bytes, index: Index) -> None:
         """Check that a value is written only once. Values are unique, so a repeat is an applied retry."""

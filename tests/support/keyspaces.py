@@ -46,7 +46,7 @@ class KeyspaceMachine(Machine):
 
     def begin_read(self, **fields: Any) -> Evaluation:
         """Return the evaluation of a read, which has not run yet."""
-        return Evaluation(self.core, self.core.expiry, self.keyspace, request_of(**fields), False)
+        return Evaluation(self.core.rows, self.keyspace, request_of(**fields), False)
 
     def read(self, **fields: Any) -> Any:
         """Return the response to an etcd range."""
@@ -73,7 +73,7 @@ class KeyspaceMachine(Machine):
     def step(self, room_bytes: int = 0) -> None:
         """Apply the next step of a deletion. `room_bytes` limits its space unless it is 0."""
         step = replication_pb2.KeyspaceStepCommand(keyspace=NAME)
-        self.do(Command(keyspace_step=step, space_allowance=room_bytes and self.space.total + room_bytes))
+        self.do(Command(keyspace_step=step, space_allowance=room_bytes and self.rows.space.total + room_bytes))
 
     def finish_deletion(self) -> None:
         """Apply all steps of the unfinished deletion, if there is one."""

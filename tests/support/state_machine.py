@@ -102,20 +102,20 @@ class Machine:
         """Mark commit decisions as resolved on all participants."""
         return self.do(Command(forget=replication_pb2.ForgetCommand(transactions=map(txn_to_proto, txns))))
 
-    def rows(self) -> list[tuple[bytes, bytes]]:
+    def stored_rows(self) -> list[tuple[bytes, bytes]]:
         """Return all rows that a flush or a snapshot would contain."""
         self.before_freeze()
         return list(self.table.scan(b"", None))
 
     def value(self, key: bytes = b"k") -> bytes | None:
         """Return the key's value, or None if the key is missing or deleted."""
-        version = self.version(key)
+        version = self.rows.version(key)
         return version.value if version else None
 
     def reloaded(self) -> Machine:
         """Return a new machine loaded from this machine's rows, as after a restart or a snapshot."""
         other = Machine()
-        other.store.commit({0: self.rows()})
+        other.store.commit({0: self.stored_rows()})
         other.reload()
         return other
 

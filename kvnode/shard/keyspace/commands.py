@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import suppress
-from typing import Final, Protocol
+from typing import Final
 
 from kvapi.v1 import kv_pb2
 from kvcommon.key_text import quote_key
@@ -27,41 +26,26 @@ from kvnode.codec.messages import (
     KeyspaceRetention,
 )
 from kvnode.errors import KeyspaceError, Overloaded, PermissionDenied
-from kvnode.protocol.two_phase_commit.locks import Interval, Locks
-from kvnode.shard.budget import Budget, SpaceAllowance, WorkMeter, write_cost
+from kvnode.protocol.two_phase_commit.locks import Interval, Locks, LockTable
+from kvnode.shard.budget import Budget, write_cost
 from kvnode.shard.evaluate import Write, check_lease_keys, written_keys
-from kvnode.shard.expiry import REVOKED, Expiry
+from kvnode.shard.expiry import REVOKED
+from kvnode.shard.keyspace.deletion_steps import DeletionSteps
 from kvnode.shard.keyspace.evaluate import Evaluation
-from kvnode.shard.keyspace.history import ACTIVE, DROPPING, FOLLOWING, Keyspace, Keyspaces, revision_bound
+from kvnode.shard.keyspace.history import ACTIVE, DROPPING, FOLLOWING, Keyspace, revision_bound
 from kvnode.shard.keyspace.leases import find_lease, lease_name, leases_of, suspend_lease, usable_lease
 from kvnode.shard.keyspace.requests import NO_END, Footprint, bounds_of, operations_of
-from kvnode.shard.keyspace.view import Item, live
+from kvnode.shard.keyspace.view import live
+from kvnode.shard.lease_commands import LeaseCommands
 from kvnode.shard.leases import lease_id
+from kvnode.shard.row_writer import RowWriter
+from kvnode.shard.rows import Rows
 from kvnode.shard.transaction_table import TransactionTable
 from kvnode.shard.version import Version, row_of
 from kvnode.types import Hlc, Index, Term
 
 DELETE_EVENT: Final = 1
 """The value of `EtcdEvent.EventType.DELETE`."""
-
-
-class Machine(Protocol):
-    """The parts of `StateMachine` that keyspaces use."""
-
-    generation: Hlc
-    expiry: Expiry
-    keyspaces: Keyspaces
-    meter: WorkMeter
-    space: SpaceAllowance
-    transactions: TransactionTable
-
-    def version(self, key: bytes) -> Version | None: ...
-    def scan(self, start: bytes, end: bytes | None) -> Iterator[Item]: ...
-    def count(self, start: bytes, end: bytes | None, budget: int) -> tuple[int, bytes | None]: ...
-    def write(self, index: Index, now: Hlc, write: Write) -> None: ...
-    def write_version(self, key: bytes, version: Version, old: Version | None) -> None: ...
-    def revoke(self, index: Index, lease: int) -> object: ...
-    def begin_deletion(self, keyspace: Keyspace, deletion: KeyspaceDeletion) -> None: ...
 
 
 def fill_header(
@@ -75,7 +59,7 @@ def fill_header(
     return header
 
 
-def locks_of(machine: Machine, request: KeyspaceRequest) -> Locks:
+def locks_of(held: LockTable, request: KeyspaceRequest) -> Locks:
     """Return the locks that must be free for a write, whichever branches it takes.
 
     Every transaction that writes in the keyspace holds the lock on its revision. Of the other keys, the write
@@ -87,59 +71,76 @@ def locks_of(machine: Machine, request: KeyspaceRequest) -> Locks:
     if footprint.deletes:
         start = min([each.start for each in footprint.deletes])
         end = max([each.end or start for each in footprint.deletes])  # Every range of a keyspace has an end.
-        writes.extend(machine.transactions.locks.read_keys_within(Interval(start, end)))
+        writes.extend(held.read_keys_within(Interval(start, end)))
     elif request.lease_revoke is not None or request.copy is not None:
         start, end = bounds_of(prefix, b"", NO_END)
-        writes.extend(machine.transactions.locks.read_keys_within(Interval(start, end)))
+        writes.extend(held.read_keys_within(Interval(start, end)))
     return Locks(tuple(dict.fromkeys(writes)))
 
 
-def verify_rows(machine: Machine, request: KeyspaceRequest) -> None:
+def verify_rows(rows: Rows, request: KeyspaceRequest) -> None:
     """Read the rows that applying a write would read now. Raise `CorruptRow` if one of them is corrupt."""
-    keyspace = machine.keyspaces.by_name.get(request.keyspace)
+    keyspace = rows.keyspaces.by_name.get(request.keyspace)
     if keyspace is None:
         return
     if operations_of(request):
         with suppress(KeyspaceError, PermissionDenied):  # The log entry decides whether it is refused.
-            for _ in Evaluation(machine, machine.expiry, keyspace, request, True).run():
+            for _ in Evaluation(rows, keyspace, request, True).run():
                 pass
     elif request.copy is not None:
         for kv in request.copy.keys + [event.kv for event in request.copy.events if event.kv is not None]:
-            machine.version(keyspace.prefix + kv.key)
+            rows.version(keyspace.prefix + kv.key)
     elif request.lease_revoke is not None:
-        budget = Budget(machine.meter, rules.KEYSPACE_DELETE_WORK_MAX)
-        lease = machine.expiry.names.by_name.get(lease_name(keyspace, request.lease_revoke.ID), 0)
-        for key in machine.expiry.keys_of(lease):
+        budget = Budget(rows.meter, rules.KEYSPACE_DELETE_WORK_MAX)
+        lease = rows.expiry.names.by_name.get(lease_name(keyspace, request.lease_revoke.ID), 0)
+        for key in rows.expiry.keys_of(lease):
             if budget.left < 0:
                 break
-            budget.reserve(write_cost(key, 0, machine.version(key)))
+            budget.reserve(write_cost(key, 0, rows.version(key)))
 
 
 class KeyspaceEntry:
     """The application of one log entry to a keyspace."""
 
-    def __init__(self, machine: Machine, index: Index, term: Term, now: Hlc) -> None:
-        self._machine = machine
+    def __init__(
+        self,
+        rows: Rows,
+        writer: RowWriter,
+        transactions: TransactionTable,
+        leases: LeaseCommands,
+        deletions: DeletionSteps,
+        *,
+        generation: Hlc,
+        index: Index,
+        term: Term,
+        now: Hlc,
+    ) -> None:
+        self._rows = rows
+        self._writer = writer
+        self._transactions = transactions
+        self._leases = leases
+        self._deletions = deletions
+        self._generation = generation
         self._index = index
         self._term = term
         self._now = now
 
     def apply(self, request: KeyspaceRequest) -> KeyspaceResponse:
         """Apply a request whose locks are free. Raise a definite `KvnodeError` if it is refused."""
-        machine = self._machine
+        rows = self._rows
         header = EtcdResponseHeader()
         response = KeyspaceResponse(done=EtcdHeaderResponse(header=header))
         if request.create is not None:
             keyspace = self._create(request.keyspace, request.create)
         elif request.set_limits is not None:
-            keyspace = machine.keyspaces.get(request.keyspace, 0)
+            keyspace = rows.keyspaces.get(request.keyspace, 0)
             keyspace.set_limits(request.set_limits)
         elif request.retain is not None or request.drop is not None or request.announce is not None:
-            keyspace = machine.keyspaces.get(request.keyspace, 0)
+            keyspace = rows.keyspaces.get(request.keyspace, 0)
             self._configure(keyspace, request)
         else:
             is_copy = request.importing or request.copy is not None
-            keyspace = machine.keyspaces.get(request.keyspace, FOLLOWING if is_copy else ACTIVE)
+            keyspace = rows.keyspaces.get(request.keyspace, FOLLOWING if is_copy else ACTIVE)
             if request.copy is not None:
                 self._copy(keyspace, request.copy)
             elif request.compact is not None:
@@ -155,12 +156,12 @@ class KeyspaceEntry:
                 evaluation = self._evaluate(keyspace, request)
                 header = evaluation.header
                 response = evaluation.response
-        fill_header(header, keyspace, machine.generation, self._term, request.member)
+        fill_header(header, keyspace, self._generation, self._term, request.member)
         return response
 
     def _evaluate(self, keyspace: Keyspace, request: KeyspaceRequest) -> Evaluation:
-        machine = self._machine
-        evaluation = Evaluation(machine, machine.expiry, keyspace, request, True)
+        rows = self._rows
+        evaluation = Evaluation(rows, keyspace, request, True)
         for _ in evaluation.run():
             pass
         if evaluation.size_bytes > keyspace.write_response_size_bytes_max:
@@ -172,13 +173,15 @@ class KeyspaceEntry:
             )
         if evaluation.deferred:
             self._defer(keyspace, evaluation)
-        machine.space.total += evaluation.space_bytes
+        rows.space.total += evaluation.space_bytes
         written: dict[bytes, None] = {}
         for write in evaluation.writes:
             if write.key in written:  # A nested transaction may delete a key that an earlier one has put.
-                write.old = machine.version(write.key)
+                write.old = rows.version(write.key)
             written[write.key] = None
-            machine.write(self._index, self._now, write)
+            self._writer.write_strong(
+                write.key, write.value, write.old, write.lifetime, revision=self._index, hlc=self._now
+            )
         return evaluation
 
     def _defer(self, keyspace: Keyspace, evaluation: Evaluation) -> None:
@@ -208,19 +211,18 @@ class KeyspaceEntry:
             # Each flush writes the row before it frees the previous copy. If that failed, no step could
             # follow, and the store would stay full (invariant 31).
             space_bytes += 2 * row_bytes
-        if space_bytes and not self._machine.space.take(space_bytes):
+        if space_bytes and not self._rows.space.take(space_bytes):
             raise KeyspaceError(
                 f"the store is too full to keep {row_bytes} bytes of ranges and results during a large "
                 "delete; nothing was written. Split the transaction",
                 kind="too_much_work",
             )
-        self._machine.begin_deletion(keyspace, deletion)
+        self._deletions.begin(keyspace, deletion)
 
     # ---- leases --------------------------------------------------------------------------------------------
 
     def _grant(self, keyspace: Keyspace, grant: EtcdLeaseGrantRequest, request: KeyspaceRequest) -> int:
-        machine = self._machine
-        expiry = machine.expiry
+        expiry = self._rows.expiry
         name = lease_name(keyspace, grant.ID)
         lease = find_lease(expiry, keyspace, grant.ID, request) if request.importing else 0
         if not lease and name in expiry.names.by_name:
@@ -234,35 +236,35 @@ class KeyspaceEntry:
             )
         ttl_s = min(max(grant.TTL, rules.KEYSPACE_LEASE_TTL_S_MIN), rules.KEYSPACE_LEASE_TTL_S_MAX)
         owner = MIGRATED_OWNER if request.importing else request.owner & OWNER_MAX
-        lease = lease or lease_id(machine.generation, self._index, request.shard, owner)
+        lease = lease or lease_id(self._generation, self._index, request.shard, owner)
         expiry.grant_named(lease, name, ttl_s * 1000)
         if request.importing:
             suspend_lease(expiry, lease)
         return ttl_s
 
     def _revoke(self, keyspace: Keyspace, etcd_id: int, request: KeyspaceRequest) -> None:
-        expiry = self._machine.expiry
+        expiry = self._rows.expiry
         lease = usable_lease(expiry, keyspace, etcd_id, request)
         if request.importing and next(expiry.keys_of(lease), None) is not None:
             raise KeyspaceError(
                 f"lease {etcd_id} still has keys, so the copy lags behind etcd; try again", kind="diverged"
             )
         check_lease_keys(expiry, lease, request.allowed_prefixes)
-        self._machine.revoke(self._index, lease)
+        self._leases.revoke(self._index, lease)
 
     # ---- administration ------------------------------------------------------------------------------------
 
     def _create(self, name: str, create: KeyspaceCreate) -> Keyspace:
-        machine = self._machine
-        existing = machine.keyspaces.by_name.get(name)
+        rows = self._rows
+        existing = rows.keyspaces.by_name.get(name)
         if existing is not None:
             what = (
                 "is still being dropped; try again" if existing.info.state == DROPPING else "already exists"
             )
             raise KeyspaceError(f"keyspace {name} {what}", kind="exists")
         start, end = bounds_of(prefix_of(name), b"", b"\0")
-        budget = Budget(machine.meter, rules.STEP_WORK_MAX)
-        for key, version in machine.scan(start, end):
+        budget = Budget(rows.meter, rules.STEP_WORK_MAX)
+        for key, version in rows.scan(start, end):
             if version.value is not None:
                 raise KeyspaceError(
                     f"keyspace {name} cannot be created, because the native key {quote_key(key)} has its "
@@ -271,7 +273,7 @@ class KeyspaceEntry:
                 )
             if budget.left < 0:
                 raise Overloaded(f"the deleted keys of an earlier keyspace {name} still exist; try again")
-        keyspace = machine.keyspaces.create(name, self._now, FOLLOWING if create.following else ACTIVE)
+        keyspace = rows.keyspaces.create(name, self._now, FOLLOWING if create.following else ACTIVE)
         keyspace.retain(create.retention or KeyspaceRetention())
         keyspace.set_limits(create.request_limits)
         return keyspace
@@ -293,43 +295,42 @@ class KeyspaceEntry:
 
     def collect(self, command: KeyspaceCollectCommand) -> None:
         """Delete a batch of old history, or of everything if the keyspace is being dropped."""
-        keyspace = self._machine.keyspaces.by_name.get(command.keyspace)
+        keyspace = self._rows.keyspaces.by_name.get(command.keyspace)
         if keyspace is None:
             return
         count_max = min(command.limit, rules.STEP_WORK_MAX)
         if keyspace.info.state != DROPPING or keyspace.has_expendable(self._now, True):
             keyspace.collect(self._now, count_max, command.is_urgent)
         elif self._drop_keys(keyspace, count_max) and self._drop_leases(keyspace, count_max):
-            self._machine.keyspaces.remove(keyspace)
+            self._rows.keyspaces.remove(keyspace)
 
     def _drop_keys(self, keyspace: Keyspace, count_max: int) -> bool:
         """Delete a batch of keys. Return True if none is left."""
-        machine = self._machine
+        rows = self._rows
         info = keyspace.info
         # A prepared transaction may create a key at a place that the deletion would already have passed.
-        for prepared in machine.transactions.prepared.values():
+        for prepared in self._transactions.prepared.values():
             for written in written_keys(prepared.part.then + prepared.part.otherwise):
                 if written.startswith(keyspace.prefix):
                     return False
         start = max(info.dropped_up_to, keyspace.prefix + b"\0")
         info.dropped_up_to = keyspace.end
         deletes: list[Write] = []
-        budget = Budget(machine.meter, rules.STEP_WORK_MAX)
-        for count, (key, version) in enumerate(machine.scan(start, keyspace.end)):
+        budget = Budget(rows.meter, rules.STEP_WORK_MAX)
+        for count, (key, version) in enumerate(rows.scan(start, keyspace.end)):
             is_full = count == count_max or (count > 0 and budget.left < 0)
-            if is_full or machine.transactions.locks.is_locked(key):
+            if is_full or self._transactions.locks.is_locked(key):
                 info.dropped_up_to = key
                 break
             if version.value is not None:
                 budget.reserve(write_cost(key, 0, version))
                 deletes.append(Write(key, None, version, (0, 0)))
-        for delete in deletes:
-            machine.write(self._index, self._now, delete)
+        self._writer.write_all(deletes, revision=self._index, hlc=self._now)
         return info.dropped_up_to == keyspace.end
 
     def _drop_leases(self, keyspace: Keyspace, count_max: int) -> bool:
         """End a batch of leases, which the lessor then removes. Return True if none is left."""
-        expiry = self._machine.expiry
+        expiry = self._rows.expiry
         leases = leases_of(expiry, keyspace)
         for lease in leases[:count_max]:
             expiry.leases.end(lease, REVOKED)
@@ -365,7 +366,7 @@ class KeyspaceEntry:
             keyspace.skip_to(copy.revision)
         if copy.promote:
             info.state = ACTIVE
-            expiry = self._machine.expiry
+            expiry = self._rows.expiry
             for lease in leases_of(expiry, keyspace):
                 expiry.leases.grant(lease, expiry.leases.active[lease].ttl_ms, expiry.lease_time_ms)
             info.promoted_revision = info.revision
@@ -376,10 +377,10 @@ class KeyspaceEntry:
         """Refuse events that exceed the work budget. A small event may copy a large old value."""
         if len(changed) < 2:  # A single event cannot be split, so it must always pass.
             return
-        budget = Budget(self._machine.meter, rules.ENTRY_WORK_MAX)
+        budget = Budget(self._rows.meter, rules.ENTRY_WORK_MAX)
         for kv in changed:
             key = keyspace.prefix + kv.key
-            budget.reserve(write_cost(key, len(kv.value), self._machine.version(key)))
+            budget.reserve(write_cost(key, len(kv.value), self._rows.version(key)))
             if budget.left < 0:
                 raise KeyspaceError(
                     f"the {len(changed)} events are too much work for one step, with the values that they "
@@ -412,17 +413,17 @@ class KeyspaceEntry:
 
     def _copied_lease(self, keyspace: Keyspace, etcd_id: int) -> int:
         request = KeyspaceRequest(keyspace=keyspace.info.name)
-        return usable_lease(self._machine.expiry, keyspace, etcd_id, request) if etcd_id else 0
+        return usable_lease(self._rows.expiry, keyspace, etcd_id, request) if etcd_id else 0
 
     def _store(self, keyspace: Keyspace, kv: EtcdKeyValue, is_delete: bool, lease: int, ordinal: int) -> None:
         """Store a version with etcd's numbers. It enters the history unless `ordinal` is negative."""
         index = self._index
         key = keyspace.prefix + kv.key
-        stored = self._machine.version(key)
+        stored = self._rows.version(key)
         old = live(stored)
         created = old.create_revision if old is not None and not is_delete else index
         hlc = max(self._now, stored.hlc + 1 if stored else 0)
-        new = Version(index, created, 1, hlc, index, "", 0, None)
+        new = Version(None, revision=index, create_revision=created, version=1, hlc=hlc, strong_index=index)
         new.keyspace_revision = max(1, kv.mod_revision)
         if not is_delete:
             new.value = kv.value
@@ -433,7 +434,7 @@ class KeyspaceEntry:
         keyspace.count_write(key, new.value, old)
         if ordinal >= 0:
             keyspace.store(kv.mod_revision, ordinal, self._now, key, row_of(new), old)
-        self._machine.write_version(key, new, stored)
+        self._writer.write_version(key, new, stored)
 
 
 def _compact(keyspace: Keyspace, revision: int) -> None:

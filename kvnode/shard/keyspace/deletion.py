@@ -31,14 +31,14 @@ from kvnode.codec.messages import (
 )
 from kvnode.invariant import invariant
 from kvnode.shard.budget import Budget, SpaceAllowance, delete_space, write_cost
-from kvnode.shard.expiry import Expiry
 from kvnode.shard.keyspace.history import Keyspace, history_space
 from kvnode.shard.keyspace.requests import Footprint, operations_of
-from kvnode.shard.keyspace.view import Item, Rows
+from kvnode.shard.keyspace.view import Item
+from kvnode.shard.rows import Rows
 from kvnode.shard.version import Version
 
 
-def next_step(rows: Rows, expiry: Expiry, space: SpaceAllowance, deletion: KeyspaceDeletion) -> list[Item]:
+def next_step(rows: Rows, space: SpaceAllowance, deletion: KeyspaceDeletion) -> list[Item]:
     """Return the keys that the next step deletes, and advance the deletion past them."""
     budget = Budget(rows.meter, rules.KEYSPACE_DELETE_WORK_MAX)
     found: dict[bytes, Version] = {}
@@ -47,7 +47,7 @@ def next_step(rows: Rows, expiry: Expiry, space: SpaceAllowance, deletion: Keysp
     while deletion.finished_ranges < len(deletion.ranges) and budget.left >= 0:
         current = deletion.ranges[deletion.finished_ranges]
         count_before = len(found)
-        for key, version in _rows_of(rows, expiry, deletion.lease, current):
+        for key, version in _rows_of(rows, deletion.lease, current):
             is_live = version.value is not None and key not in found  # The ranges may overlap.
             if is_live:
                 history_bytes += history_space(key, version)
@@ -68,10 +68,10 @@ def next_step(rows: Rows, expiry: Expiry, space: SpaceAllowance, deletion: Keysp
     return list(found.items())
 
 
-def verify_next_step(rows: Rows, expiry: Expiry, deletion: KeyspaceDeletion) -> None:
+def verify_next_step(rows: Rows, deletion: KeyspaceDeletion) -> None:
     """Read the rows that the next step may read. Raise `CorruptRow` if one of them is corrupt."""
     ranges = [KeyspaceDeletedRange(start=each.start, end=each.end) for each in ranges_of_next_step(deletion)]
-    next_step(rows, expiry, SpaceAllowance(0), KeyspaceDeletion(ranges=ranges, lease=deletion.lease))
+    next_step(rows, SpaceAllowance(0), KeyspaceDeletion(ranges=ranges, lease=deletion.lease))
 
 
 def ranges_of_next_step(deletion: KeyspaceDeletion) -> list[KeyspaceDeletedRange]:
@@ -80,12 +80,12 @@ def ranges_of_next_step(deletion: KeyspaceDeletion) -> list[KeyspaceDeletedRange
     return deletion.ranges[first : first + 1 + rules.KEYSPACE_DELETE_WORK_MAX // rules.KEYSPACE_RANGE_COST]
 
 
-def _rows_of(rows: Rows, expiry: Expiry, lease: int, left: KeyspaceDeletedRange) -> Iterator[Item]:
-    return _leased_rows(rows, expiry, lease, left) if lease else rows.scan(left.start, left.end)
+def _rows_of(rows: Rows, lease: int, left: KeyspaceDeletedRange) -> Iterator[Item]:
+    return _leased_rows(rows, lease, left) if lease else rows.scan(left.start, left.end)
 
 
-def _leased_rows(rows: Rows, expiry: Expiry, lease: int, left: KeyspaceDeletedRange) -> Iterator[Item]:
-    for key in expiry.keys_of(lease, left.start):
+def _leased_rows(rows: Rows, lease: int, left: KeyspaceDeletedRange) -> Iterator[Item]:
+    for key in rows.expiry.keys_of(lease, left.start):
         if key >= left.end:
             return
         version = rows.version(key)

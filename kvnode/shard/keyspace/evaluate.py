@@ -46,13 +46,13 @@ from kvnode.codec.protobuf import UNLIMITED
 from kvnode.errors import KeyspaceError
 from kvnode.shard.budget import Budget, copy_cost, delete_space, too_much_work, write_cost
 from kvnode.shard.evaluate import Write
-from kvnode.shard.expiry import Expiry
 from kvnode.shard.keyspace.deletion import executed_deletes, outer_header
 from kvnode.shard.keyspace.history import Keyspace, history_space
 from kvnode.shard.keyspace.leases import check_migrated_lease, usable_lease
 from kvnode.shard.keyspace.requests import NO_END, KeyRanges, bounds_of
-from kvnode.shard.keyspace.view import Item, Overlay, Rows, View, live
+from kvnode.shard.keyspace.view import Item, Overlay, View, live
 from kvnode.shard.row_layout import RowSet
+from kvnode.shard.rows import Rows
 from kvnode.shard.version import Version
 
 EQUAL: Final = 0
@@ -83,12 +83,10 @@ Slices = Iterator[None]
 class Evaluation:
     """One run of a request. After `run` is exhausted, `response` and `writes` hold its outcome."""
 
-    def __init__(
-        self, rows: Rows, expiry: Expiry, keyspace: Keyspace, request: KeyspaceRequest, is_applying: bool
-    ) -> None:
+    def __init__(self, rows: Rows, keyspace: Keyspace, request: KeyspaceRequest, is_applying: bool) -> None:
         """Pin the keyspace's current revision. `is_applying` means that all replicas must decide alike."""
         self._rows = rows
-        self._expiry = expiry
+        self._expiry = rows.expiry
         self._keyspace = keyspace
         self._request = request
         self._is_applying = is_applying
@@ -272,7 +270,7 @@ class Evaluation:
         value = put.value
         lease = put.lease
         lifetime = (0, usable_lease(self._expiry, keyspace, lease, self._request) if lease else 0)
-        new = Version(0, 0, 1, 0, 0, "", 0, None)
+        new = Version(None, version=1)
         new.keyspace_revision = new.keyspace_create_revision = self.revision + 1
         if old is not None:
             new.version = old.version + 1

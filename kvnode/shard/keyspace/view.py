@@ -12,15 +12,15 @@ the revision `_seen`, and the index has all later changes.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator
-from typing import Final, Protocol
+from typing import Final
 
 from kvnode import rules
 from kvnode.errors import Corrupt
-from kvnode.shard.budget import Budget, SpaceAllowance, WorkMeter, copy_cost
+from kvnode.shard.budget import Budget, copy_cost
 from kvnode.shard.keyspace.change_index import ChangedKey
 from kvnode.shard.keyspace.history import Keyspace
 from kvnode.shard.row_layout import RowSet, counted_rows, data_span
+from kvnode.shard.rows import Rows
 from kvnode.shard.version import Version
 
 KEYS_COUNTED_PER_ROW: Final = 6
@@ -31,17 +31,6 @@ _PASSED_KEYS_MIN: Final = 64
 Item = tuple[bytes, Version]
 Overlay = dict[bytes, Version | None]
 """Versions that take the place of the stored ones. None means that the key does not exist."""
-
-
-class Rows(Protocol):
-    """The current rows of a shard. `StateMachine` implements it."""
-
-    meter: WorkMeter
-    space: SpaceAllowance
-
-    def version(self, key: bytes) -> Version | None: ...
-    def scan(self, start: bytes, end: bytes | None) -> Iterator[Item]: ...
-    def count(self, start: bytes, end: bytes | None, budget: int) -> tuple[int, bytes | None]: ...
 
 
 def live(version: Version | None) -> Version | None:

@@ -190,7 +190,7 @@ def _key_value(keyspace: Keyspace, key: bytes, version: Version) -> pb.EtcdKeyVa
 
 
 def _keys(machine: StateMachine, keyspace: Keyspace) -> list[pb.EtcdKeyValue]:
-    rows = machine.scan(keyspace.prefix, keyspace.end)
+    rows = machine.rows.scan(keyspace.prefix, keyspace.end)
     return [_key_value(keyspace, key, version) for key, version in rows if version.value is not None]
 
 

@@ -101,7 +101,7 @@ MUTANTS = (
         ("transactions", "mixed"),
         (
             Change(
-                "kvnode.shard.state_machine",
+                "kvnode.shard.prepared_transactions",
                 "self._vote(index, txn, prepare) if executed is None else executed",
                 "self._vote(index, txn, prepare)",
             ),
@@ -178,8 +178,8 @@ MUTANTS = (
         (
             Change(
                 "kvnode.shard.state_machine",
-                "(locked := self._locked(Locks(writes=(key,))))",
-                "(locked := self._locked(Locks()))",
+                "(locked := transactions.blocking(Locks(writes=(key,))))",
+                "(locked := transactions.blocking(Locks()))",
             ),
             Change(
                 "kvnode.routing.writes",
@@ -257,9 +257,11 @@ MUTANTS = (
         ("contention", "transactions", "mixed"),
         (
             Change(
-                "kvnode.shard.state_machine",
-                "prepared.index, index, end.committed_at",
-                "prepared.index, prepared.index, end.committed_at",
+                "kvnode.shard.prepared_transactions",
+                "self._writer.write_all(writes, revision=prepared.index, hlc=end.committed_at)",
+                "for w in writes: self._writer.write(w.key, w.value, w.old, revision=prepared.index, "
+                "hlc=max(end.committed_at, w.old.hlc + 1 if w.old else 0), strong_index=prepared.index, "
+                "expires=w.lifetime[0], lease=w.lifetime[1])",
             ),
         ),
     ),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from .mutant import Change, Mutant
 
 PENDING = "kvnode.protocol.eventual.pending"
-MACHINE = "kvnode.shard.state_machine"
+APPLYING = "kvnode.shard.eventual_writes"
 CONFLICT = "kvnode.protocol.eventual.conflict"
 
 MUTANTS = (
@@ -16,10 +16,10 @@ MUTANTS = (
         ("counters",),
         (
             Change(
-                MACHINE,
+                APPLYING,
                 "None if value is not None else Superseded(NOT_A_NUMBER, old.revision if old else 0)",
                 "resolve_conflict(Stamp(hlc, *origin), base, old.current if old else None, "
-                "self.gc_threshold)",
+                "self._rows.gc_threshold)",
             ),
         ),
     ),
@@ -30,7 +30,7 @@ MUTANTS = (
         ("counters",),
         (
             Change(
-                MACHINE,
+                "kvnode.shard.state_machine",
                 "        elif isinstance(result, (WriteResult, TxnResult)):\n",
                 "        elif isinstance(result, WriteResult):\n",
             ),
@@ -113,7 +113,7 @@ MUTANTS = (
         ("calm", "mixed"),
         (
             Change(
-                MACHINE,
+                APPLYING,
                 "self._remember_superseded(SupersededRecord(origin, sequence, key, index, lost, hlc))",
                 "pass",
             ),
@@ -138,7 +138,8 @@ MUTANTS = (
             ),
             Change(
                 "kvnode.shard.gc",
-                "[holder.own_floor(machine.applied), machine.blocked_writes.floor(machine.applied), *floors]",
+                "[holder.own_floor(machine.applied), machine.eventual.blocked.floor(machine.applied), "
+                "*floors]",
                 "[machine.applied]",
             ),
         ),
@@ -169,13 +170,13 @@ MUTANTS = (
         ("mixed", "partitions", "crashes"),
         (
             Change(
-                MACHINE,
+                APPLYING,
                 "        if sequence < expected:\n            return sequence\n",
                 "",
             ),
-            Change(MACHINE, "sequence == expected,", "True,"),
+            Change(APPLYING, "sequence == expected,", "True,"),
             Change(
-                MACHINE,
+                APPLYING,
                 "        self.sequenced[origin] = sequence\n",
                 "        self.sequenced[origin] = max(expected - 1, write.sequence)\n",
             ),
@@ -192,8 +193,8 @@ MUTANTS = (
         ("transactions", "mixed"),
         (
             Change(
-                MACHINE,
-                "        if self.transactions.locks and self.transactions.locks.is_locked(write.key):\n",
+                APPLYING,
+                "        if self._locks and self._locks.is_locked(write.key):\n",
                 "        if False:\n",
             ),
         ),
@@ -204,9 +205,9 @@ MUTANTS = (
         ("contention", "transactions", "mixed"),
         (
             Change(
-                MACHINE,
-                "        if self.transactions.locks and self.transactions.locks.is_locked(write.key):\n",
-                "        if self.transactions.locks.writer(write.key) is not None:\n",
+                APPLYING,
+                "        if self._locks and self._locks.is_locked(write.key):\n",
+                "        if self._locks.writer(write.key) is not None:\n",
             ),
         ),
     ),
@@ -227,7 +228,7 @@ MUTANTS = (
         "Eventual writes that waited for a transaction all get the index of its resolution as their "
         "revision.",
         ("counters", "transactions", "mixed"),
-        (Change(MACHINE, "if len(unlocked) > 1:", "if False:"),),
+        (Change(APPLYING, "if len(unlocked) > 1:", "if False:"),),
     ),
     Mutant(
         "session-token-ignored",

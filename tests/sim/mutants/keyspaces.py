@@ -34,7 +34,7 @@ MUTANTS = (
     _mutant(
         "eventual-writes-bypass-history",
         "An eventual write changes a key of a keyspace without a revision.",
-        "kvnode.shard.state_machine",
+        "kvnode.shard.row_writer",
         "if keyspace is None or not (existed or value is not None):",
         "if keyspace is None or node or not (existed or value is not None):",
     ),

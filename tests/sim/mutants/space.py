@@ -36,7 +36,7 @@ MUTANTS = (
         ("space",),
         (
             Change(
-                "kvnode.shard.state_machine", "if not self.space.take(len(result.response)):", "if False:"
+                "kvnode.shard.result_recorder", "if not self._space.take(len(result.response)):", "if False:"
             ),
             Change("kvnode.shard.state_machine", "if command.responses:", "if False:"),
         ),

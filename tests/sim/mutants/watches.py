@@ -63,8 +63,8 @@ MUTANTS = (
         "resume-by-revision",
         "A transaction's events are ordered by their revision, which is the index of the prepare instead of "
         "the commit.",
-        "kvnode.shard.state_machine",
-        "self.events.add(self.applied + 1,",
+        "kvnode.shard.row_writer",
+        "self.events.add(rows.index,",
         "self.events.add(place,",
     ),
     _mutant(

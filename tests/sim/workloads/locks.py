@@ -78,7 +78,7 @@ class LockWorkload:
             (sim.name, key)
             for sim in world.live()
             for replica in sim.node.replicas.values()
-            for key, version in replica.machine.scan(b"", None)
+            for key, version in replica.machine.rows.scan(b"", None)
             if version.expires or version.lease or not replica.machine.expiry.is_idle
         ]:
             if world.loop.now > until or world.violations:

@@ -58,7 +58,17 @@ def test_eventual_write_encodes_keep_ttl_as_the_library_does(change: Any, field:
 def test_integers_of_every_width_encode_correctly_on_disk() -> None:
     """Compiled code takes a different path for integers that do not fit a machine word."""
     for number in EDGES:
-        version = Version(number, 2, 3, number ^ 1, 5, "n", 6, b"v", 0, number | 1)
+        version = Version(
+            b"v",
+            revision=number,
+            create_revision=2,
+            version=3,
+            hlc=number ^ 1,
+            strong_index=5,
+            node="n",
+            incarnation=6,
+            lease=number | 1,
+        )
         assert row_of(version) == struct.pack(
             ">B6QBcQc", 4, number, 2, 3, number ^ 1, 5, 6, 1, b"n", number | 1, b"v"
         )

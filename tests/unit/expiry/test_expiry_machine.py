@@ -38,7 +38,7 @@ class Shard:
     def keys_at(self, lease_time_ms: int) -> list[bytes]:
         """Apply an expire command at lease time `lease_time_ms` and return the keys that still exist."""
         self.apply(expire={}, age_ms=lease_time_ms)
-        return [key for key, version in self.machine.scan(b"", None) if version.value is not None]
+        return [key for key, version in self.machine.rows.scan(b"", None) if version.value is not None]
 
     def prepare(self, **part: Any) -> Any:
         """Prepare the test transaction and return the vote."""
@@ -102,7 +102,7 @@ def test_lease_revoked_between_prepare_and_commit_deletes_key() -> None:
     shard.apply(revoke={"lease": lease})
     assert shard.prepare(then=then) == vote
     shard.commit()
-    assert shard.machine.version(vote.then[0].put.key).lease == lease
+    assert shard.machine.rows.version(vote.then[0].put.key).lease == lease
     assert isinstance(shard.apply(transact={"part": {"then": then}}), LeaseEnded)
     assert shard.keys_at(0) == []
 
@@ -119,7 +119,7 @@ def test_prepared_keep_ttl_write_keeps_expiry_across_restart_and_backup() -> Non
     )
     assert (chunk.values, chunk.ttls_ms) == ([b"new"], [600])
     shard.commit()
-    assert shard.machine.version(b"k").value == b"new"
+    assert shard.machine.rows.version(b"k").value == b"new"
     assert (shard.keys_at(1_000), shard.keys_at(1_001)) == ([b"k"], [])
 
 

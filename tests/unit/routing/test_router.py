@@ -390,8 +390,8 @@ def test_prefix_with_a_complete_hash_tag_maps_to_one_shard(prefix: bytes, one_sh
 
 def test_operation_state_is_applied_settled_or_unknown(harness: RouterHarness) -> None:
     machine = harness.replica.machine
-    machine.sequenced[Origin("2", 1)] = 3
-    machine.recent_eventual.append((Origin("2", 1), 3, 8, b"k"))
+    machine.eventual.sequenced[Origin("2", 1)] = 3
+    machine.eventual.recent.append((Origin("2", 1), 3, 8, b"k"))
     states = [
         harness.router._operation(harness.replica, Origin("2", 1), sequence).state for sequence in (3, 2, 4)
     ]

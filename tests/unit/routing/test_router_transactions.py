@@ -222,7 +222,7 @@ async def test_eventual_write_blocked_by_a_transaction_is_pending(
     await harness.lock(ONE, put(key, b"strong"))
     written = await write(harness, key, b"eventual", EVENTUAL)
     await yield_to_loop()
-    assert (harness.replica.pending_writes.size, len(harness.replica.machine.blocked_writes)) == (0, 1)
+    assert (harness.replica.pending_writes.size, len(harness.replica.machine.eventual.blocked)) == (0, 1)
     asked = kv_pb2.OperationRequest(operation_id=written.operation_id)
     assert (await harness.router.operation(asked, harness.context())).state == kv_pb2.OPERATION_STATE_PENDING
     await harness.decide(ONE, commit)
@@ -293,7 +293,7 @@ async def test_duplicate_writes_waiting_for_a_lock_execute_once(harness: TwoPhas
     await harness.decide(ONE)
     first, second = [await attempt for attempt in attempts]
     assert first.revision == second.revision
-    version = harness.replica.machine.version(key)
+    version = harness.replica.machine.rows.version(key)
     assert version is not None
     assert version.version == 2
 

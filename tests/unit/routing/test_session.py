@@ -61,7 +61,7 @@ def test_replica_serves_a_session_only_if_it_has_everything_the_session_saw(
 
 def test_advance_keeps_the_maximum_of_each_position(replica: Replica) -> None:
     """Other shards' positions are kept, and origins whose writes are all applied are dropped."""
-    replica.machine.sequenced[Origin("3", 1)] = 5
+    replica.machine.eventual.sequenced[Origin("3", 1)] = 5
     before = SessionToken(positions=[position(revision=7, n3=5, n2=4), position(shard=3, revision=9)])
     after = session.decode(
         session.advance(before.encode(), replica, 1, 2, {Origin("2", 1): 3, Origin("1", 1): 1}, 7)

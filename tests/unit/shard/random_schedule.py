@@ -206,7 +206,7 @@ class Schedule(PureCluster):
         for name in self.names:
             for life in range(1, self.nodes[name].incarnation + 1):
                 for sequence in range(
-                    machine.sequenced[Origin(name, life)] + 1, holder.held(Origin(name, life)) + 1
+                    machine.eventual.sequenced[Origin(name, life)] + 1, holder.held(Origin(name, life)) + 1
                 ):
                     assert (name, life, sequence) in held, (
                         f"{node.name} reports holding write {name}.{life}.{sequence} but does not have it"
@@ -417,9 +417,11 @@ class Schedule(PureCluster):
                 f"the entry at revision {revision} is not the acknowledged write"
             )
         for origin, sequence in self.accepted.items():
-            assert machine.sequenced[origin] >= sequence, f"accepted write {sequence} of {origin} was lost"
+            assert machine.eventual.sequenced[origin] >= sequence, (
+                f"accepted write {sequence} of {origin} was lost"
+            )
         for node in self.nodes.values():
-            assert node.replica.machine.sequenced.encode() == machine.sequenced.encode()
+            assert node.replica.machine.eventual.sequenced.encode() == machine.eventual.sequenced.encode()
             assert node.replica.machine.state_hash == machine.state_hash
 
     def state(self) -> str:

@@ -35,22 +35,26 @@ def test_write_to_locked_key_is_sequenced_but_blocked() -> None:
     """Sequencing stops the origin from resending. The write takes effect when the transaction resolves."""
     machine = locked()
     assert machine.sequence(eventual(1)) == Sequenced({B: 1})
-    assert (machine.sequenced[B], machine.value(), len(machine.blocked_writes)) == (1, None, 1)
+    assert (machine.eventual.sequenced[B], machine.value(), len(machine.eventual.blocked)) == (1, None, 1)
     assert (
-        bool(machine.blocked_writes.key_of(B, 1)),
-        bool(machine.blocked_writes.key_of(B, 2)),
-        len(machine.recent_eventual),
+        bool(machine.eventual.blocked.key_of(B, 1)),
+        bool(machine.eventual.blocked.key_of(B, 2)),
+        len(machine.eventual.recent),
     ) == (True, False, 0)
     machine.decide(ONE, commit=False)
-    assert (machine.value(), len(machine.blocked_writes), machine.find_eventual(B, 1)) == (b"e", 0, (3, b"k"))
-    assert not any(key[:1] == b"w" for key, _ in machine.rows())
+    assert (machine.value(), len(machine.eventual.blocked), machine.eventual.find(B, 1)) == (
+        b"e",
+        0,
+        (3, b"k"),
+    )
+    assert not any(key[:1] == b"w" for key, _ in machine.stored_rows())
 
 
 def test_write_to_unlocked_key_is_not_blocked() -> None:
     """This holds even after a blocked write from the same origin."""
     machine = locked(put(b"k"))
     machine.sequence(eventual(1), eventual(2, b"free"))
-    assert (machine.value(b"free"), len(machine.blocked_writes)) == (b"e", 1)
+    assert (machine.value(b"free"), len(machine.eventual.blocked)) == (b"e", 1)
 
 
 def test_duplicate_write_is_blocked_once() -> None:
@@ -58,7 +62,7 @@ def test_duplicate_write_is_blocked_once() -> None:
     machine = locked()
     machine.sequence(eventual(1))
     machine.sequence(eventual(1))
-    assert len(machine.blocked_writes) == 1
+    assert len(machine.eventual.blocked) == 1
 
 
 @pytest.mark.parametrize("operation", [put(), delete(), get(), ranged(b"k")])
@@ -66,7 +70,7 @@ def test_every_kind_of_lock_blocks_write(operation: object) -> None:
     """A range lock also covers keys that do not exist."""
     machine = locked(operation)
     machine.sequence(eventual(1))
-    assert len(machine.blocked_writes) == 1
+    assert len(machine.eventual.blocked) == 1
 
 
 def test_blocked_writes_to_one_key_apply_in_log_order() -> None:
@@ -76,10 +80,10 @@ def test_blocked_writes_to_one_key_apply_in_log_order() -> None:
     machine.sequence(eventual(1, value=b"old", base=0, hlc=NOW, node="c"))
     machine.sequence(eventual(2, value=b"2", base=0, hlc=NOW + 2))
     machine.decide(ONE, commit=False)
-    version = machine.version(b"k")
+    version = machine.rows.version(b"k")
     assert version is not None
     assert (version.value, version.revision, version.version) == (b"2", 5, 2)
-    assert machine.superseded[Origin("c", 1), 1].outcome == (LATER_WRITE, 5)
+    assert machine.eventual.superseded[Origin("c", 1), 1].outcome == (LATER_WRITE, 5)
 
 
 def test_later_write_of_same_origin_wins_despite_older_timestamp() -> None:
@@ -105,7 +109,7 @@ def test_write_survives_transaction_only_if_base_includes_commit(base: int, surv
     assert machine.value() == (b"e" if survives else b"t")
     if not survives:
         # The record names the winner by its revision, which is the prepare's index.
-        assert machine.superseded[B, 1].outcome == (STRONG_WRITE, 1)
+        assert machine.eventual.superseded[B, 1].outcome == (STRONG_WRITE, 1)
 
 
 @pytest.mark.parametrize(("commit", "value"), [(True, b"t"), (False, b"e")])
@@ -115,7 +119,7 @@ def test_blocked_write_is_superseded_only_if_transaction_commits(commit: bool, v
     machine.sequence(eventual(1, base=1, hlc=NOW + 100))
     machine.decide(ONE, commit=commit)
     assert machine.value() == value
-    assert ((B, 1) in machine.superseded) is commit
+    assert ((B, 1) in machine.eventual.superseded) is commit
 
 
 def test_write_stays_blocked_until_all_shared_locks_are_released() -> None:
@@ -123,10 +127,10 @@ def test_write_stays_blocked_until_all_shared_locks_are_released() -> None:
     machine.prepare(TWO, part(ranged(b"k")))
     machine.sequence(eventual(1))
     machine.decide(ONE)
-    assert (machine.value(), len(machine.blocked_writes)) == (None, 1)
+    assert (machine.value(), len(machine.eventual.blocked)) == (None, 1)
     machine = machine.reloaded()
     machine.resolve(TWO, commit=False)
-    assert (machine.value(), len(machine.blocked_writes)) == (b"e", 0)
+    assert (machine.value(), len(machine.eventual.blocked)) == (b"e", 0)
 
 
 def test_blocked_writes_are_released_per_key() -> None:
@@ -138,10 +142,10 @@ def test_blocked_writes_are_released_per_key() -> None:
     machine.decide(ONE)
     assert [machine.value(key) for key in (b"a", b"both", b"b")] == [b"e", None, None]
     machine = machine.reloaded()
-    assert sorted(machine.blocked_writes.keys()) == [b"b", b"both"]
+    assert sorted(machine.eventual.blocked.keys()) == [b"b", b"both"]
     machine.decide(TWO)
     assert [machine.value(key) for key in (b"a", b"both", b"b")] == [b"e"] * 3
-    assert machine.blocked_writes.add(write_of(to_generated(eventual(9))), 1) == 1
+    assert machine.eventual.blocked.add(write_of(to_generated(eventual(9))), 1) == 1
 
 
 def test_blocked_write_timestamp_is_clamped_at_resolution_time() -> None:
@@ -150,7 +154,7 @@ def test_blocked_write_timestamp_is_clamped_at_resolution_time() -> None:
     machine = locked()
     machine.sequence(eventual(1, hlc=NOW * 2))
     machine.decide(ONE, commit=False, hlc=NOW + 7)
-    version = machine.version(b"k")
+    version = machine.rows.version(b"k")
     assert version is not None
     assert version.hlc == NOW + 7 + skew
 
@@ -161,9 +165,9 @@ def test_blocked_delete_is_collected_by_index_at_which_it_took_effect() -> None:
     machine.sequence(eventual(1, value=None))
     machine.decide(ONE, commit=False)
     machine.collect(3)
-    assert (machine.tombstones, machine.version(b"k") is None) == (1, False)
+    assert (machine.rows.tombstones, machine.rows.version(b"k") is None) == (1, False)
     machine.collect(4)
-    assert (machine.tombstones, machine.version(b"k")) == (0, None)
+    assert (machine.rows.tombstones, machine.rows.version(b"k")) == (0, None)
 
 
 def test_blocked_deletes_of_one_key_leave_one_tombstone() -> None:
@@ -172,9 +176,9 @@ def test_blocked_deletes_of_one_key_leave_one_tombstone() -> None:
     machine.sequence(eventual(1, value=None))
     machine.sequence(eventual(2, value=None))
     machine.decide(ONE, commit=False)
-    assert (machine.tombstones, sum(key[:1] == b"t" for key, _ in machine.rows())) == (1, 1)
+    assert (machine.rows.tombstones, sum(key[:1] == b"t" for key, _ in machine.stored_rows())) == (1, 1)
     machine.collect(machine.applied)
-    assert machine.tombstones == 0
+    assert machine.rows.tombstones == 0
 
 
 # ---- BlockedWrites ---------------------------------------------------------------------------------------

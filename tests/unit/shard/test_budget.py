@@ -127,7 +127,7 @@ def test_large_deletion_continues_in_later_entries(m: KeyspaceMachine, job: str)
     )
     for _ in range(20):
         assert work_of(m, step) < 2 * WORK_MAX
-    assert m.keys == 0
+    assert m.rows.keys == 0
 
 
 def test_locked_keys_do_not_keep_other_keys_from_expiring(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -141,7 +141,7 @@ def test_locked_keys_do_not_keep_other_keys_from_expiring(monkeypatch: pytest.Mo
     for _ in range(3):
         expire = replication_pb2.ExpireCommand(resume_at=resume_at)
         resume_at = m.do(Command(expire=expire, age_ms=1_000)).resume_at  # type: ignore[attr-defined]
-    assert (m.value(b"other tenant"), m.keys, resume_at) == (None, len(KEYS), b"")
+    assert (m.value(b"other tenant"), m.rows.keys, resume_at) == (None, len(KEYS), b"")
 
 
 def test_large_lease_with_a_locked_key_does_not_block_other_leases(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -152,7 +152,7 @@ def test_large_lease_with_a_locked_key_does_not_block_other_leases(monkeypatch: 
     m.prepare(txn(1), part(get(NATIVE_KEYS[-1])))
     monkeypatch.setattr(rules, "STEP_WORK_MAX", 12)
     m.expire(10_000)
-    assert (m.value(PREFIX + b"lock"), m.keys) == (None, len(KEYS))
+    assert (m.value(PREFIX + b"lock"), m.rows.keys) == (None, len(KEYS))
 
 
 def test_small_leases_end_in_one_revision_on_a_full_store() -> None:
@@ -161,13 +161,13 @@ def test_small_leases_end_in_one_revision_on_a_full_store() -> None:
         m.change(lease_grant={"ID": lease, "TTL": 2})
         m.change(txn={"success": [put_op(key, lease=lease) for key in KEYS[5 * lease - 5 : 5 * lease]]})
     m.do(Command(expire=replication_pb2.ExpireCommand(), age_ms=10_000, space_allowance=1))
-    assert m.keys == 10
+    assert m.rows.keys == 10
 
 
 def test_shortcut_for_stale_comparisons_gives_up_after_one_step(m: KeyspaceMachine) -> None:
-    current = Compare(key=NATIVE_KEYS[0], revision=m.version(NATIVE_KEYS[0]).revision)
+    current = Compare(key=NATIVE_KEYS[0], revision=m.rows.version(NATIVE_KEYS[0]).revision)
     stale = to_generated(part(put(), compare=[*[current] * 100, Compare(key=NATIVE_KEYS[1], revision=1)]))
-    assert work_of(m, lambda: can_never_match(m.core, stale)) < WORK_MAX
+    assert work_of(m, lambda: can_never_match(m.core.rows, stale)) < WORK_MAX
 
 
 def test_garbage_collection_continues_in_later_entries(m: KeyspaceMachine) -> None:
@@ -178,12 +178,12 @@ def test_garbage_collection_continues_in_later_entries(m: KeyspaceMachine) -> No
     horizon = m.applied
     for _ in range(5):
         assert work_of(m, lambda: m.collect(horizon)) < WORK_MAX
-    assert (m.tombstones, m.gc_threshold, m.keys) == (0, horizon, len(KEYS))
+    assert (m.rows.tombstones, m.rows.gc_threshold, m.rows.keys) == (0, horizon, len(KEYS))
 
 
 def in_keyspace(m: KeyspaceMachine, room_bytes: int, **fields: Any) -> Command:
     operation = keyspaces_pb2.KeyspaceRequest(keyspace=NAME, **fields)
-    return Command(keyspace=operation, space_allowance=m.space.total + room_bytes)
+    return Command(keyspace=operation, space_allowance=m.rows.space.total + room_bytes)
 
 
 def test_history_is_compacted_if_a_deleted_value_does_not_fit(m: KeyspaceMachine) -> None:
@@ -221,7 +221,7 @@ def pop(m: KeyspaceMachine, number: int, space_allowance: int = 0) -> object:
 
 
 def test_response_that_does_not_fit_is_sent_once_and_not_stored(m: KeyspaceMachine) -> None:
-    first = pop(m, 0, m.space.total + 1)
+    first = pop(m, 0, m.rows.space.total + 1)
     assert isinstance(first, TxnResult)
     assert kv_pb2.TxnResponse.FromString(first.response).results[0].get.value == VALUE
     assert m.clients.response_bytes == 0

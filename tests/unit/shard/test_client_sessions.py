@@ -66,7 +66,7 @@ def test_retried_failed_compare_fails_again() -> None:
     first = write(machine, request(A, 1), if_revision=2)
     machine.put()
     machine.put()
-    assert machine.version(b"k").revision == 3  # type: ignore[union-attr]
+    assert machine.rows.version(b"k").revision == 3  # type: ignore[union-attr]
     for replica in (machine, machine.reloaded()):
         again = write(replica, request(A, 1), if_revision=3)
         assert isinstance(first, CompareFailed)
@@ -323,9 +323,9 @@ def test_repeated_decide_records_result_once() -> None:
     machine = Machine()
     machine.prepare(txn(1), part(put()), request=request(A, 1))
     machine.decide(txn(1), response=b"r")
-    before = machine.reloaded().rows()
+    before = machine.reloaded().stored_rows()
     decision = machine.decide(txn(1), response=b"other")
     assert decision.outcome.committed  # type: ignore[attr-defined]
-    assert [row for row in machine.rows() if row[0][:1] == b"c"] == [
+    assert [row for row in machine.stored_rows() if row[0][:1] == b"c"] == [
         row for row in before if row[0][:1] == b"c"
     ]

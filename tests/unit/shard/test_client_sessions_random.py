@@ -176,14 +176,14 @@ def test_retried_requests_execute_at_most_once(steps: list[Step]) -> None:
             machine.put(hlc=BEGIN)
         for step in steps:
             request_id, kind = clients.request(step)
-            before = live.version(b"k")
+            before = live.rows.version(b"k")
             outcome = live.do(command(kind), clients.now, request_id)
             assert client_view(other.do(command(kind), clients.now, request_id)) == client_view(
                 outcome
             ) or isinstance(outcome, SessionExpired)
-            clients.check(live, request_id, outcome, live.version(b"k") != before)
+            clients.check(live, request_id, outcome, live.rows.version(b"k") != before)
             clients.check_sessions(live)
             if step.reload:
                 other = other.reloaded()
         assert live.state_hash == other.state_hash
-        assert live.rows() == other.rows()
+        assert live.stored_rows() == other.stored_rows()

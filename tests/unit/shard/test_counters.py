@@ -58,7 +58,7 @@ def test_increments_add_up_and_count_as_writes() -> None:
     """A missing or deleted key counts as 0."""
     machine = Machine()
     sums = [response(machine.transact(part(add(by=by)))).results[0].increment.value for by in (None, 5, -7)]
-    assert (sums, machine.value(), machine.version(b"k").version) == ([1, 6, -1], b"-1", 3)
+    assert (sums, machine.value(), machine.rows.version(b"k").version) == ([1, 6, -1], b"-1", 3)
     machine.delete()
     assert response(machine.transact(part(add(by=3)))).results[0].increment.value == 3
 
@@ -77,7 +77,7 @@ def test_violated_bound_in_then_branch_acts_as_failed_compare() -> None:
     assert (sold_out.succeeded, machine.value(b"stock"), machine.value(b"order")) == (False, b"0", b"mine")
     (result,) = sold_out.results
     assert (result.increment.value, result.increment.out_of_bounds) == (0, True)
-    assert result.increment.revision == machine.version(b"stock").revision
+    assert result.increment.revision == machine.rows.version(b"stock").revision
 
 
 def test_increment_does_not_overflow() -> None:
@@ -139,7 +139,7 @@ def test_eventual_increments_are_never_superseded() -> None:
     assert machine.value() == b"7"
     machine.delete()
     machine.sequence(eventual_increment(4, 4, base=0))
-    assert (machine.value(), machine.superseded) == (b"4", {})
+    assert (machine.value(), machine.eventual.superseded) == (b"4", {})
 
 
 def test_late_older_eventual_put_does_not_undo_increment() -> None:
@@ -157,5 +157,5 @@ def test_failed_eventual_increment_is_recorded_as_superseded(there: bytes, by: i
     machine = Machine()
     machine.put(b"k", there)
     machine.sequence(eventual_increment(1, by))
-    (lost,) = machine.superseded.values()
+    (lost,) = machine.eventual.superseded.values()
     assert (machine.value(), lost.outcome.reason) == (there, NOT_A_NUMBER)

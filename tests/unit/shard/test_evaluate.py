@@ -24,20 +24,20 @@ OPERATORS = (UNSET, EQUAL, UNEQUAL, GREATER, LESS)
 
 def matches(machine: Machine, compares: list[Compare]) -> bool:
     """Return True if all compares hold."""
-    return ReadSet(machine).matches([to_generated(compare) for compare in compares], [])
+    return ReadSet(machine.rows).matches([to_generated(compare) for compare in compares], [])
 
 
 def results_of(
     machine: Machine, operations: list[kv_pb2.BatchOperation], revision: int
 ) -> list[kv_pb2.BatchResult]:
     """Return the results of the operations as library messages."""
-    results = ReadSet(machine).results([to_generated(operation) for operation in operations], revision)
+    results = ReadSet(machine.rows).results([to_generated(operation) for operation in operations], revision)
     return [to_library(result) for result in results]
 
 
 def read(machine: Machine, txn_part: Part) -> ReadSet:
     """Evaluate the compares and both branches of a part, and return the read set."""
-    read_set = ReadSet(machine)
+    read_set = ReadSet(machine.rows)
     parsed = to_generated(txn_part)
     read_set.matches(parsed.compare, [])
     for branch in (parsed.then, parsed.otherwise):
@@ -252,7 +252,7 @@ def test_fingerprint_of_missing_key_changes_after_tombstone_gc(txn_part: Part) -
     machine.put(b"g")
     machine.delete(b"g")
     machine.collect(machine.applied)
-    assert machine.version(b"g") is None
+    assert machine.rows.version(b"g") is None
     assert fingerprint(machine, txn_part) != before
 
 

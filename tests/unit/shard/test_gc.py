@@ -47,10 +47,13 @@ def test_gc_merges_watermarks_of_old_incarnations() -> None:
     """Every replica keeps one watermark for all old incarnations and one for the current incarnation."""
     cluster = cluster_with_leader()
     restart_and_write(cluster, "3", 5)
-    assert len(list(cluster.nodes["1"].replica.machine.sequenced.items())) == 5
+    assert len(list(cluster.nodes["1"].replica.machine.eventual.sequenced.items())) == 5
     collect(cluster)
     for node in cluster.nodes.values():
-        assert dict(node.replica.machine.sequenced.items()) == {Origin("3", 5): EVERYTHING, Origin("3", 6): 1}
+        assert dict(node.replica.machine.eventual.sequenced.items()) == {
+            Origin("3", 5): EVERYTHING,
+            Origin("3", 6): 1,
+        }
 
 
 def test_gc_keeps_incarnation_with_unsequenced_write() -> None:
@@ -63,13 +66,15 @@ def test_gc_keeps_incarnation_with_unsequenced_write() -> None:
     cluster.propose("1", put(), "w")
     cluster.settle()
     collect(cluster)
-    assert cluster.nodes["1"].replica.machine.sequenced[Origin("3", 2)] == EVERYTHING, "GC retired nothing"
+    assert cluster.nodes["1"].replica.machine.eventual.sequenced[Origin("3", 2)] == EVERYTHING, (
+        "GC retired nothing"
+    )
     cluster.replicate_eventual("3")
     cluster.settle()
     cluster.send_heartbeats("1")
     cluster.settle()
     for node in cluster.nodes.values():
-        version = node.replica.machine.version(b"late")
+        version = node.replica.machine.rows.version(b"late")
         assert version is not None, f"{node.name} lacks the write"
         assert version.value == b"v"
 

@@ -180,7 +180,7 @@ def test_eventual_write_is_acknowledged_when_durable_and_ordered_after_visible_w
     cluster.durable("2")
     first = cluster.outcomes["e1"]
     second = cluster.outcomes["e2"]
-    version = cluster.nodes["2"].replica.machine.version(b"k")
+    version = cluster.nodes["2"].replica.machine.rows.version(b"k")
     assert version is not None
     assert (first.base, first.sequence, second.sequence) == (2, 1, 2)
     assert version.hlc < first.hlc < second.hlc

@@ -97,7 +97,7 @@ def test_eventual_write_to_locked_key_is_blocked_on_every_replica(cluster: PureC
         replica = cluster.nodes[name].replica
         assert (
             replica.pending_writes.size,
-            bool(replica.machine.blocked_writes.key_of(Origin("2", 1), 1)),
+            bool(replica.machine.eventual.blocked.key_of(Origin("2", 1), 1)),
         ) == (
             0,
             True,
@@ -105,11 +105,11 @@ def test_eventual_write_to_locked_key_is_blocked_on_every_replica(cluster: PureC
     cluster.flush("3")
     cluster.crash("3")
     cluster.start("3")
-    assert cluster.nodes["3"].replica.machine.blocked_writes.key_of(Origin("2", 1), 1)
+    assert cluster.nodes["3"].replica.machine.eventual.blocked.key_of(Origin("2", 1), 1)
     settle(cluster)
     resolve(cluster)
     for name in cluster.names:
-        version = cluster.nodes[name].replica.machine.version(b"k")
+        version = cluster.nodes[name].replica.machine.rows.version(b"k")
         assert version is not None
         assert (version.value, version.node) == (b"e", "2")
 
@@ -124,11 +124,11 @@ def test_gc_keeps_tombstones_above_base_of_blocked_write(cluster: PureCluster) -
     for _ in range(2):
         leader.maybe_collect(cluster.names)
         settle(cluster)
-    assert leader.machine.tombstones == 1
+    assert leader.machine.rows.tombstones == 1
     resolve(cluster)
     leader.maybe_collect(cluster.names)
     settle(cluster)
-    assert leader.machine.tombstones == 0
+    assert leader.machine.rows.tombstones == 0
 
 
 def test_leader_stops_sequencing_at_blocked_write_count_limit(
@@ -141,10 +141,10 @@ def test_leader_stops_sequencing_at_blocked_write_count_limit(
     cluster.accept("1", b"k", b"2", "e2")
     settle(cluster)
     replica = cluster.nodes["1"].replica
-    assert (len(replica.machine.blocked_writes), replica.pending_writes.size) == (1, 1)
+    assert (len(replica.machine.eventual.blocked), replica.pending_writes.size) == (1, 1)
     resolve(cluster)
-    assert (len(replica.machine.blocked_writes), replica.pending_writes.size) == (0, 0)
-    version = replica.machine.version(b"k")
+    assert (len(replica.machine.eventual.blocked), replica.pending_writes.size) == (0, 0)
+    version = replica.machine.rows.version(b"k")
     assert version is not None
     assert version.value == b"2"
 
@@ -155,12 +155,12 @@ def test_eventual_write_timestamp_exceeds_visible_blocked_write(cluster: PureClu
     cluster.accept("2", b"k", b"shown", "e2")
     settle(cluster)
     replica = cluster.nodes["1"].replica
-    assert [write.value for write in replica.machine.blocked_writes.at_key(b"k")] == [b"shown"]
+    assert [write.value for write in replica.machine.eventual.blocked.at_key(b"k")] == [b"shown"]
     cluster.accept("1", b"k", b"later", "e1")
     settle(cluster)
     assert cluster.outcomes["e1"].hlc > cluster.outcomes["e2"].hlc
     resolve(cluster)
-    version = replica.machine.version(b"k")
+    version = replica.machine.rows.version(b"k")
     assert version is not None
     assert version.value == b"later"
 
@@ -175,6 +175,6 @@ def test_leader_stops_sequencing_at_blocked_write_size_limit(
     cluster.accept("1", b"other", b"2", "e2")
     settle(cluster)
     replica = cluster.nodes["1"].replica
-    assert (replica.machine.blocked_writes.size_bytes, replica.pending_writes.size) == (100, 1)
+    assert (replica.machine.eventual.blocked.size_bytes, replica.pending_writes.size) == (100, 1)
     resolve(cluster)
-    assert (replica.machine.blocked_writes.size_bytes, replica.pending_writes.size) == (0, 0)
+    assert (replica.machine.eventual.blocked.size_bytes, replica.pending_writes.size) == (0, 0)

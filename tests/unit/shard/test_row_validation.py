@@ -40,7 +40,9 @@ def test_undecodable_position_raises_corrupt() -> None:
 
 def test_version_with_invalid_origin_or_flags_raises_corrupt() -> None:
     """The cases are a node name that is not UTF-8, unknown flags, and a tombstone with a value."""
-    row = encode_version(1, 1, 1, 1, 1, "n1", 1, b"v")
+    row = encode_version(
+        b"v", revision=1, create_revision=1, version=1, hlc=1, strong_index=1, node="n1", incarnation=1
+    )
     for corrupt in (row.replace(b"n1", b"\xff\xff"), b"\x02" + row[1:], b"\x01" + row[1:]):
         with pytest.raises(Corrupt):
             decode_version(corrupt)

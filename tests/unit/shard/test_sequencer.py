@@ -32,8 +32,9 @@ def test_sequencer_limits_entries_in_flight(writes: int, size: int, entries: int
         on_become_leader=lambda: None,
         next_to_sequence=lambda *bounds: [write_of(EventualWrite(value=bytes(size)))] * writes,
     )
-    machine: Any = SimpleNamespace(blocked_writes=NoBlockedWrites(), sequenced=Watermarks(), work_of=None)
-    sequencer = Sequencer(holder, machine, GATHER_FOR, machine.work_of)
+    eventual = SimpleNamespace(blocked=NoBlockedWrites(), sequenced=Watermarks(), work_of=None)
+    machine: Any = SimpleNamespace(eventual=eventual)
+    sequencer = Sequencer(holder, machine, GATHER_FOR, machine.eventual.work_of)
     assert not sequencer.next(0.0)
     sequencer.start()
     assert (sequencer.next(0.0), sequencer.due) == ([], GATHER_FOR)

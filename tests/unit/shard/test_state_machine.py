@@ -27,14 +27,14 @@ def test_put_counts_versions_since_key_creation() -> None:
     machine = Machine()
     assert machine.put() == WriteResult(1, False)
     assert machine.put() == WriteResult(2, True)
-    version = machine.version(b"k")
+    version = machine.rows.version(b"k")
     assert version is not None
     assert (version.revision, version.create_revision, version.version, version.strong_index) == (2, 1, 2, 2)
     assert machine.delete() == WriteResult(3, True)
     machine.put()
-    version = machine.version(b"k")
+    version = machine.rows.version(b"k")
     assert version is not None
-    assert (version.create_revision, version.version, machine.keys) == (4, 1, 1)
+    assert (version.create_revision, version.version, machine.rows.keys) == (4, 1, 1)
 
 
 def test_delete_of_missing_key_leaves_tombstone() -> None:
@@ -42,7 +42,7 @@ def test_delete_of_missing_key_leaves_tombstone() -> None:
     machine = Machine()
     assert machine.delete() == WriteResult(1, False)
     machine.sequence(eventual(1, base=0))
-    assert (machine.value(), machine.tombstones, machine.keys) == (None, 1, 0)
+    assert (machine.value(), machine.rows.tombstones, machine.rows.keys) == (None, 1, 0)
 
 
 @pytest.mark.parametrize(
@@ -64,7 +64,7 @@ def test_compare_and_set_succeeds_only_at_the_expected_revision(
         machine.put()
     if before == "deleted":
         machine.delete()
-    old = machine.version(b"k")
+    old = machine.rows.version(b"k")
     result = machine.put(value=b"new", if_revision=if_revision)
     if succeeds:
         assert isinstance(result, WriteResult)
@@ -72,7 +72,7 @@ def test_compare_and_set_succeeds_only_at_the_expected_revision(
     else:
         assert isinstance(result, CompareFailed)
         assert result.metadata["revision"] == str(actual)
-        assert machine.version(b"k") == old
+        assert machine.rows.version(b"k") == old
 
 
 def test_conditional_delete_fails_at_other_revision() -> None:
@@ -87,7 +87,7 @@ def test_strong_write_timestamp_exceeds_replaced_version() -> None:
     machine = Machine()
     machine.sequence(eventual(1, hlc=NOW + SKEW))
     machine.put(hlc=NOW)
-    version = machine.version(b"k")
+    version = machine.rows.version(b"k")
     assert version is not None
     assert version.hlc == NOW + SKEW + 1
 
@@ -111,10 +111,10 @@ def test_eventual_write_sequenced_twice_takes_effect_once() -> None:
     machine = Machine()
     machine.sequence(eventual(1))
     assert machine.sequence(eventual(1, value=b"again")) == Sequenced({B: 1})
-    version = machine.version(b"k")
+    version = machine.rows.version(b"k")
     assert version is not None
     assert (version.value, version.revision, version.node, version.strong_index) == (b"e", 1, "b", 0)
-    assert machine.find_eventual(B, 1) == (1, b"k")
+    assert machine.eventual.find(B, 1) == (1, b"k")
 
 
 def test_gap_in_origin_sequence_halts() -> None:
@@ -129,13 +129,13 @@ def test_eventual_write_superseded_by_strong_write_is_recorded() -> None:
     machine.put()
     machine.sequence(eventual(1, base=0, hlc=NOW + 5))
     assert machine.value() == b"v"
-    record = machine.superseded[B, 1]
+    record = machine.eventual.superseded[B, 1]
     assert (record.revision, record.outcome, record.key) == (
         2,
         (kv_pb2.SUPERSEDED_REASON_STRONG_WRITE, 1),
         b"k",
     )
-    assert (machine.superseded_total, machine.sequenced[B]) == (1, 1)
+    assert (machine.eventual.superseded_total, machine.eventual.sequenced[B]) == (1, 1)
 
 
 def test_eventual_writes_of_two_origins_converge_in_any_order() -> None:
@@ -154,7 +154,7 @@ def test_eventual_write_timestamp_is_clamped_to_leader_time_plus_skew() -> None:
     """Otherwise a node with a broken clock would win every future conflict."""
     machine = Machine()
     machine.sequence(eventual(1, hlc=NOW * 2))
-    version = machine.version(b"k")
+    version = machine.rows.version(b"k")
     assert version is not None
     assert version.hlc == NOW + SKEW
 
@@ -165,7 +165,7 @@ def test_eventual_write_wins_over_version_it_has_seen() -> None:
     machine.put(hlc=NOW + 10 * SKEW)
     machine.sequence(eventual(1, value=b"seen", hlc=NOW + 10 * SKEW + 1, base=1), hlc=NOW)
     assert machine.value() == b"seen"
-    version = machine.version(b"k")
+    version = machine.rows.version(b"k")
     assert version is not None
     assert version.hlc == NOW + 10 * SKEW + 1
 
@@ -176,7 +176,7 @@ def test_eventual_deletion_leaves_a_tombstone() -> None:
     machine.put()
     machine.sequence(eventual(1, value=None, base=1, hlc=NOW + 9))
     machine.sequence(eventual(1, node="c", base=1, hlc=NOW + 8))
-    assert (machine.value(), machine.tombstones, machine.superseded_total) == (None, 1, 1)
+    assert (machine.value(), machine.rows.tombstones, machine.eventual.superseded_total) == (None, 1, 1)
 
 
 # ---- garbage collection ----------------------------------------------------------------------------------
@@ -188,14 +188,14 @@ def test_gc_threshold_replaces_collected_tombstone() -> None:
     machine.put()
     machine.delete()
     machine.collect(2)
-    assert (machine.version(b"k"), machine.tombstones, machine.gc_threshold) == (None, 0, 2)
+    assert (machine.rows.version(b"k"), machine.rows.tombstones, machine.rows.gc_threshold) == (None, 0, 2)
     machine.sequence(eventual(1, base=1))
-    assert (machine.value(), machine.superseded[B, 1].outcome) == (
+    assert (machine.value(), machine.eventual.superseded[B, 1].outcome) == (
         None,
         (kv_pb2.SUPERSEDED_REASON_HORIZON, 0),
     )
     machine.sequence(eventual(2, base=2))
-    version = machine.version(b"k")
+    version = machine.rows.version(b"k")
     assert version is not None
     assert (version.value, version.strong_index) == (b"e", 2)
 
@@ -205,7 +205,7 @@ def test_gc_keeps_key_rewritten_after_delete() -> None:
     machine.delete()
     machine.put(value=b"back")
     machine.collect(1)
-    assert (machine.value(), machine.tombstones) == (b"back", 0)
+    assert (machine.value(), machine.rows.tombstones) == (b"back", 0)
 
 
 def test_gc_threshold_never_decreases() -> None:
@@ -213,18 +213,18 @@ def test_gc_threshold_never_decreases() -> None:
     machine.delete(b"a")
     machine.delete(b"b")
     machine.collect(1)
-    assert (machine.version(b"a"), machine.tombstones) == (None, 1)
+    assert (machine.rows.version(b"a"), machine.rows.tombstones) == (None, 1)
     machine.collect(0)
-    assert (machine.gc_threshold, machine.tombstones) == (1, 1)
+    assert (machine.rows.gc_threshold, machine.rows.tombstones) == (1, 1)
 
 
 def test_oldest_tombstones_respects_count_and_index_limits() -> None:
     machine = Machine()
     for key in (b"a", b"b", b"c"):
         machine.delete(key)
-    assert machine.oldest_tombstones(2, 99) == 2
-    assert machine.oldest_tombstones(9, 1) == 1
-    assert machine.oldest_tombstones(9, 0) == 0
+    assert machine.rows.oldest_tombstones(2, 99) == 2
+    assert machine.rows.oldest_tombstones(9, 1) == 1
+    assert machine.rows.oldest_tombstones(9, 0) == 0
 
 
 # ---- ring buffers, state hash and reloading --------------------------------------------------------------
@@ -237,10 +237,10 @@ def test_full_superseded_ring_evicts_oldest(monkeypatch: pytest.MonkeyPatch) -> 
     machine.put()
     for sequence in range(1, 6):
         machine.sequence(eventual(sequence, base=0))
-    assert [sequence for _, sequence in machine.superseded] == [3, 4, 5]
+    assert [sequence for _, sequence in machine.eventual.superseded] == [3, 4, 5]
     other = machine.reloaded()
-    assert list(other.superseded.values()) == list(machine.superseded.values())
-    assert other.superseded_total == 5
+    assert list(other.eventual.superseded.values()) == list(machine.eventual.superseded.values())
+    assert other.eventual.superseded_total == 5
 
 
 def test_full_recent_eventual_ring_evicts_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -249,7 +249,7 @@ def test_full_recent_eventual_ring_evicts_oldest(monkeypatch: pytest.MonkeyPatch
     machine = Machine()
     for sequence in range(1, 5):
         machine.sequence(eventual(sequence))
-    assert [sequence for _, sequence, *_ in machine.recent_eventual] == [3, 4]
+    assert [sequence for _, sequence, *_ in machine.eventual.recent] == [3, 4]
 
 
 COMMANDS = st.lists(
@@ -302,7 +302,7 @@ def test_same_entries_give_same_rows_and_hash(commands: list[tuple[object, ...]]
     resumed.before_freeze()
     assert list(straight.table.scan(b"", None)) == list(resumed.table.scan(b"", None))
     assert straight.state_hash == resumed.state_hash
-    assert straight.keys == sum(version.value is not None for _, version in straight.scan(b"", None))
+    assert straight.rows.keys == sum(version.value is not None for _, version in straight.rows.scan(b"", None))
 
 
 def test_different_entries_give_different_hashes() -> None:

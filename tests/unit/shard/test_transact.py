@@ -27,7 +27,7 @@ def test_transaction_takes_then_branch_when_compares_hold() -> None:
     )
     reply = response(machine.transact(txn_part))
     assert (reply.succeeded, [result.put.revision for result in reply.results]) == (True, [2, 2])
-    versions = [machine.version(key) for key in (b"a", b"b", b"c")]
+    versions = [machine.rows.version(key) for key in (b"a", b"b", b"c")]
     assert [
         txn_part and (txn_part.value, txn_part.revision, txn_part.strong_index, txn_part.create_revision)
         for txn_part in versions
@@ -44,7 +44,7 @@ def test_transaction_takes_else_branch_when_compare_fails() -> None:
     txn_part = part(put(b"a"), compare=[Compare(key=b"a", exists=True)], otherwise=[put(b"b"), get(b"a")])
     reply = response(machine.transact(txn_part))
     assert (reply.succeeded, len(reply.results), reply.results[1].get.found) == (False, 2, False)
-    assert (machine.value(b"a"), machine.value(b"b"), machine.keys) == (None, b"t", 1)
+    assert (machine.value(b"a"), machine.value(b"b"), machine.rows.keys) == (None, b"t", 1)
 
 
 def test_transaction_reads_the_state_before_its_writes() -> None:
@@ -56,7 +56,7 @@ def test_transaction_reads_the_state_before_its_writes() -> None:
     )
     assert reply.results[1].get.value == b"old"
     assert [(item.key, item.value) for item in reply.results[3].range.items] == [(b"a", b"old")]
-    assert (reply.results[4].delete.found, machine.value(b"a"), machine.keys) == (False, b"new", 3)
+    assert (reply.results[4].delete.found, machine.value(b"a"), machine.rows.keys) == (False, b"new", 3)
 
 
 def test_delete_in_transaction_leaves_tombstone() -> None:
@@ -65,7 +65,12 @@ def test_delete_in_transaction_leaves_tombstone() -> None:
     machine.put()
     machine.transact(part(delete(), delete(b"absent")))
     machine.sequence(eventual(1, base=1))
-    assert (machine.value(), machine.tombstones, machine.keys, len(machine.superseded)) == (None, 2, 0, 1)
+    assert (
+        machine.value(),
+        machine.rows.tombstones,
+        machine.rows.keys,
+        len(machine.eventual.superseded),
+    ) == (None, 2, 0, 1)
 
 
 def test_transaction_write_timestamp_exceeds_replaced_version() -> None:
@@ -73,7 +78,7 @@ def test_transaction_write_timestamp_exceeds_replaced_version() -> None:
     machine = Machine()
     machine.put(hlc=NOW + 9)
     machine.transact(part(put(), put(b"new")), hlc=NOW)
-    assert [machine.version(key).hlc for key in (b"k", b"new")] == [NOW + 10, NOW]  # type: ignore[union-attr]
+    assert [machine.rows.version(key).hlc for key in (b"k", b"new")] == [NOW + 10, NOW]  # type: ignore[union-attr]
 
 
 def test_transaction_that_reads_too_much_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -97,7 +102,7 @@ def test_read_only_transaction_reads_at_its_log_index() -> None:
     machine = Machine()
     machine.put()
     assert response(machine.transact(part(get()))).results[0].get.value == b"v"
-    assert machine.version(b"k").revision == 1  # type: ignore[union-attr]
+    assert machine.rows.version(b"k").revision == 1  # type: ignore[union-attr]
 
 
 @pytest.mark.parametrize(

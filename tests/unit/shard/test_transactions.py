@@ -40,7 +40,7 @@ def test_prepare_locks_both_branches_and_writes_nothing() -> None:
     vote = machine.prepare(ONE, txn_part)
     assert isinstance(vote, Vote)
     assert machine.transactions.locks.held(ONE) == Locks((b"a", b"b"), (b"k", b"r"))
-    assert (machine.keys, machine.tombstones, states(machine, ONE)) == (0, 0, [State.PREPARED])
+    assert (machine.rows.keys, machine.rows.tombstones, states(machine, ONE)) == (0, 0, [State.PREPARED])
 
 
 def test_vote_contains_results_of_both_branches() -> None:
@@ -174,7 +174,7 @@ def test_commit_writes_chosen_branch_and_releases_locks(anchor: bool, succeeded:
     result = end(ONE, succeeded=succeeded)
     assert isinstance(result, Decision)
     assert (result.outcome.committed, result.outcome.succeeded) == (True, succeeded)
-    version = machine.version(key)
+    version = machine.rows.version(key)
     assert version is not None
     assert (version.revision, version.create_revision, version.strong_index, version.effective_index) == (
         1,
@@ -182,7 +182,7 @@ def test_commit_writes_chosen_branch_and_releases_locks(anchor: bool, succeeded:
         3,
         3,
     )
-    assert (machine.keys, bool(machine.transactions.locks), states(machine, ONE)) == (
+    assert (machine.rows.keys, bool(machine.transactions.locks), states(machine, ONE)) == (
         2,
         False,
         [State.COMMITTED],
@@ -209,7 +209,7 @@ def test_committed_writes_use_decision_timestamp() -> None:
     machine.resolve(ONE, committed_at=NOW + 7, hlc=NOW + 50)
     machine.prepare(TWO, part(put(b"anchored")))
     machine.decide(TWO, hlc=NOW + 60)
-    assert [machine.version(key).hlc for key in (b"k", b"newer", b"anchored")] == [
+    assert [machine.rows.version(key).hlc for key in (b"k", b"newer", b"anchored")] == [
         NOW + 7,
         NOW + 101,
         NOW + 60,
@@ -231,7 +231,7 @@ def test_commit_writes_the_same_rows_on_a_replica_that_restarted_after_the_vote(
     for replica in (machine, restarted):
         replica.resolve(ONE)
     assert machine.value() == b"t"
-    assert machine.rows() == restarted.rows()
+    assert machine.stored_rows() == restarted.stored_rows()
 
 
 def test_prepared_transaction_does_not_keep_large_values_in_memory() -> None:
@@ -258,14 +258,14 @@ def test_transaction_tombstone_is_collected_by_commit_index() -> None:
     machine.prepare(ONE, part(delete()))
     machine.put(b"between")
     machine.decide(ONE)
-    version = machine.version(b"k")
+    version = machine.rows.version(b"k")
     assert version is not None
     assert (version.revision, version.effective_index) == (2, 4)
     machine.collect(3)
-    assert (machine.version(b"k"), machine.tombstones) == (version, 1)
-    assert machine.oldest_tombstones(9, 9) == 4
+    assert (machine.rows.version(b"k"), machine.rows.tombstones) == (version, 1)
+    assert machine.rows.oldest_tombstones(9, 9) == 4
     machine.collect(4)
-    assert (machine.version(b"k"), machine.tombstones) == (None, 0)
+    assert (machine.rows.version(b"k"), machine.rows.tombstones) == (None, 0)
 
 
 @pytest.mark.parametrize(
@@ -283,7 +283,7 @@ def test_first_decision_in_the_anchors_log_wins(first: str, then: str, committed
     machine = Machine()
     machine.prepare(ONE, part(put(b"k", b"then"), otherwise=[put(b"k", b"else")]), participants=(0, 4))
     decided = machine.decide(ONE, commit=first == "commit", hlc=NOW + 1)
-    version = machine.version(b"k")
+    version = machine.rows.version(b"k")
     machine = machine.reloaded() if reload else machine
     later = machine.decide(ONE, commit=then == "commit", succeeded=False, hlc=NOW + 9)
     assert isinstance(decided, Decision)
@@ -292,7 +292,7 @@ def test_first_decision_in_the_anchors_log_wins(first: str, then: str, committed
     assert decided.outcome == (
         TxnOutcome(True, True, NOW + 1, (4,), 1) if committed else TxnOutcome(False, number=1)
     )
-    assert machine.version(b"k") == version
+    assert machine.rows.version(b"k") == version
 
 
 def test_anchor_aborts_commit_of_unprepared_transaction() -> None:
@@ -349,9 +349,9 @@ def test_conflicting_resolve_returns_first_outcome(first: bool) -> None:
     machine = Machine()
     machine.prepare(ONE, part(put()))
     outcome = machine.resolve(ONE, commit=first)
-    before = machine.version(b"k")
+    before = machine.rows.version(b"k")
     assert machine.resolve(ONE, commit=not first) == outcome
-    assert (machine.version(b"k"), machine.transactions.ends) == (before, 1)
+    assert (machine.rows.version(b"k"), machine.transactions.ends) == (before, 1)
 
 
 # ---- retention of outcomes -------------------------------------------------------------------------------
@@ -385,7 +385,7 @@ def test_evicting_outcomes_advances_horizon() -> None:
     )
     other = machine.reloaded()
     assert (other.transactions.horizon, other.transactions.ended) == (50, machine.transactions.ended)
-    assert sum(key[:1] == b"e" for key, _ in machine.rows()) == 2
+    assert sum(key[:1] == b"e" for key, _ in machine.stored_rows()) == 2
 
 
 @pytest.mark.usefixtures("few_ends")
@@ -458,10 +458,13 @@ def test_decide_for_evicted_transaction_reports_forgotten(commit: bool) -> None:
     machine.decide(ONE)
     machine.forget(ONE)
     abort_many(machine, 50, 60)
-    before = [row for row in machine.rows() if row[0][:1] in b"edp"]
+    before = [row for row in machine.stored_rows() if row[0][:1] in b"edp"]
     decision = machine.decide(ONE, commit=commit)
     assert isinstance(decision, Decision)
-    assert (decision.forgotten, [row for row in machine.rows() if row[0][:1] in b"edp"]) == (True, before)
+    assert (decision.forgotten, [row for row in machine.stored_rows() if row[0][:1] in b"edp"]) == (
+        True,
+        before,
+    )
     machine.prepare(TWO, part(put()))
     assert not machine.decide(txn(3, 99), commit=False).forgotten  # type: ignore[attr-defined]
 
@@ -471,9 +474,9 @@ def test_forget_is_idempotent() -> None:
     machine.prepare(ONE, part(put()))
     machine.decide(ONE)
     machine.forget(ONE)
-    rows = [row for row in machine.reloaded().rows() if row[0][:1] == b"e"]
+    rows = [row for row in machine.reloaded().stored_rows() if row[0][:1] == b"e"]
     machine.forget(ONE)
-    assert [row for row in machine.rows() if row[0][:1] == b"e"] == rows
+    assert [row for row in machine.stored_rows() if row[0][:1] == b"e"] == rows
     assert len(rows) == 1
 
 
@@ -509,4 +512,4 @@ def test_prefix_deletion_waits_for_readers_of_its_keys_and_for_writers_of_its_ra
     machine.put(b"p/old")
     machine.prepare(ONE, part(operation))
     result = machine.do(replication_pb2.Command(delete_prefix={"prefix": b"p/", "limit": 10}))
-    assert (isinstance(result, Locked), machine.keys) == (is_locked, is_locked)
+    assert (isinstance(result, Locked), machine.rows.keys) == (is_locked, is_locked)

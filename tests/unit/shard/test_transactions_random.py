@@ -156,7 +156,7 @@ def test_replicas_stay_identical_across_reloads(
             elif not isinstance(first, Exception):
                 assert first == second
             assert live.state_hash == other.state_hash
-        assert live.rows() == other.rows()
+        assert live.stored_rows() == other.stored_rows()
         check(live)
         check(other)
 
@@ -174,8 +174,8 @@ def check(machine: Machine) -> None:
         assert prepared.index <= machine.applied
     assert transactions.size_bytes == sum(txn_id.size_bytes for txn_id in transactions.prepared.values())
     assert bool(locks) == bool(transactions.prepared)
-    assert all(locks.is_locked(key) for key in list(machine.blocked_writes.keys()))
-    assert machine.keys == sum(version.value is not None for _, version in machine.scan(b"", None))
+    assert all(locks.is_locked(key) for key in list(machine.eventual.blocked.keys()))
+    assert machine.rows.keys == sum(version.value is not None for _, version in machine.rows.scan(b"", None))
     assert len(transactions.ended) <= rules.TRANSACTION_OUTCOMES_PER_SHARD_MAX
 
 
@@ -269,5 +269,7 @@ def test_overlapping_transactions_are_serializable(
                 assert model_results(vote.then if succeeded else vote.otherwise) == run_branch(
                     state, txn_part.then if succeeded else txn_part.otherwise
                 )
-        found = {key: version.value for key, version in machine.scan(b"", None) if version.value is not None}
+        found = {
+            key: version.value for key, version in machine.rows.scan(b"", None) if version.value is not None
+        }
         assert found == state

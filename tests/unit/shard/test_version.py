@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.errors import Corrupt
-from kvnode.shard.version import Version, decode_version, encode_version
+from kvnode.shard.version import Version, decode_version, encode_version, row_of
 
 U64 = st.integers(0, 2**64 - 1)
 NODES = st.text(max_size=63).filter(lambda text: len(text.encode()) < 256)
@@ -15,19 +15,25 @@ VALUES = st.binary(max_size=300)
 ZERO = st.just(0)
 TRAILING_FIELDS = ((st.none() | VALUES, ZERO, ZERO), (VALUES, U64, ZERO), (VALUES, ZERO, U64))
 """Strategies for the valid combinations of value, expiry and lease."""
+INTEGERS = dict.fromkeys(
+    ("revision", "create_revision", "version", "hlc", "strong_index", "incarnation"), U64
+)
 
 
 @given(
-    st.one_of(st.builds(Version, U64, U64, U64, U64, U64, NODES, U64, *fields) for fields in TRAILING_FIELDS)
+    st.one_of(
+        st.builds(Version, value, node=NODES, expires=expires, lease=lease, **INTEGERS)
+        for value, expires, lease in TRAILING_FIELDS
+    )
 )
 def test_version_round_trips(version: Version) -> None:
     """An empty value stays distinct from a tombstone, and every valid node name fits."""
-    assert decode_version(encode_version(*version)) == version
+    assert decode_version(row_of(version)) == version
 
 
 @pytest.mark.parametrize("size", [0, 1, 49, 50, 51])
 def test_truncated_version_raises_corrupt(size: int) -> None:
     """The row ends inside its header or inside the origin's name."""
-    row = encode_version(1, 1, 1, 1, 1, "node", 1, b"")
+    row = encode_version(b"", node="node")
     with pytest.raises(Corrupt):
         decode_version(row[:size])

@@ -73,7 +73,10 @@ def lose_record(directory: Path) -> None:
 def test_salvage_uses_a_snapshot_only_after_its_last_step(tmp_path: Path, old: list[Row], steps: int) -> None:
     """Some kinds of rows follow META in a snapshot, for example the keys of leases."""
     new = [*rows(2), (b"x" + bytes(8) + b"001", b"")]
-    new[:300] = [(key, encode_version(2, 2, 1, 0, 2, "n1", 1, b"new")) for key, _ in new[:300]]
+    row = encode_version(
+        b"new", revision=2, create_revision=2, version=1, strong_index=2, node="n1", incarnation=1
+    )
+    new[:300] = [(key, row) for key, _ in new[:300]]
     replica: Any = SimpleNamespace(shard=0)
     incoming = IncomingSnapshot(replica, InstallSnapshotRequest(last_index=2, last_term=1), 0.0)
     with opened(tmp_path) as store:

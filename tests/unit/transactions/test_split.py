@@ -222,19 +222,21 @@ def test_sharded_execution_matches_a_single_shard(
         shards[MAP.shard_of(key)].put(key)
     request = kv_pb2.TxnRequest(compare=compare, then=then, otherwise=otherwise)
     parts = split(request)
-    succeeded = all(ReadSet(shards[shard]).matches(each.compare, []) for shard, each in parts.parts.items())
+    succeeded = all(
+        ReadSet(shards[shard].rows).matches(each.compare, []) for shard, each in parts.parts.items()
+    )
     whole = to_generated(request)
-    assert succeeded == ReadSet(single).matches(whole.compare, [])
+    assert succeeded == ReadSet(single.rows).matches(whole.compare, [])
     found = {
         shard: CollectResponse(
-            matched=ReadSet(shards[shard]).matches(each.compare, []),
-            then=ReadSet(shards[shard]).results(each.then, 1),
-            otherwise=ReadSet(shards[shard]).results(each.otherwise, 1),
+            matched=ReadSet(shards[shard].rows).matches(each.compare, []),
+            then=ReadSet(shards[shard].rows).results(each.then, 1),
+            otherwise=ReadSet(shards[shard].rows).results(each.otherwise, 1),
         )
         for shard, each in parts.parts.items()
     }
     response = to_library(merge_results(parts.layout, found))
-    expected = ReadSet(single).results(whole.then if succeeded else whole.otherwise, 1)
+    expected = ReadSet(single.rows).results(whole.then if succeeded else whole.otherwise, 1)
     assert len(response.results) == len(expected)
     for answer, wanted in zip(response.results, map(to_library, expected), strict=True):
         if answer.HasField("range"):

@@ -35,7 +35,7 @@ def run_txn(
 
 def value(harness: TwoPhaseHarness, key: bytes) -> bytes | None:
     """Return the applied value of `key`, or None if it does not exist."""
-    version = harness.replicas[harness.map.shard_of(key)].machine.version(key)
+    version = harness.replicas[harness.map.shard_of(key)].machine.rows.version(key)
     return version.value if version else None
 
 
@@ -61,7 +61,9 @@ async def test_cross_shard_transaction_returns_after_its_votes_and_is_applied_by
     await asyncio.sleep(0.5)
     assert (value(harness, a), value(harness, b), all_resolved(harness)) == (b"1", b"2", True)
     revisions = [response.results[0].put.revision, response.results[2].put.revision]
-    assert revisions == [harness.replicas[n].machine.version(key).revision for n, key in enumerate((a, b))]  # type: ignore[union-attr]
+    assert revisions == [
+        harness.replicas[n].machine.rows.version(key).revision for n, key in enumerate((a, b))
+    ]  # type: ignore[union-attr]
     start, _, name = response.transaction_id.partition(".")
     assert harness.state(Txn(int(start), bytes.fromhex(name))) is State.COMMITTED
 

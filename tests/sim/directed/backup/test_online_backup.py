@@ -150,7 +150,7 @@ async def test_commit_pause_hides_writes_on_every_replica_and_allows_reads(
     writing = asyncio.create_task(kv.put("k", "v"))
     await asyncio.sleep(0.25)
     assert await kv.get("k") is None
-    assert not any(cluster.node(name).replicas[0].machine.keys for name in cluster.nodes)
+    assert not any(cluster.node(name).replicas[0].machine.rows.keys for name in cluster.nodes)
     await writing
 
 
@@ -229,7 +229,7 @@ async def test_new_leader_rejects_a_backup_until_it_has_committed_in_its_term(
         leaders := [cluster.node(name) for name in ("n2", "n3") if cluster.node(name).replicas[0].is_leader]
     ):
         await asyncio.sleep(0.0001)
-    assert not leaders[0].replicas[0].machine.keys
+    assert not leaders[0].replicas[0].machine.rows.keys
     with pytest.raises(Unavailable, match="cannot back up shard 0"):
         await leaders[0].serving.backups.begin(BeginBackupRequest())
 

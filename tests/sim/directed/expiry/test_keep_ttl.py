@@ -130,7 +130,7 @@ async def test_kept_expiry_time_is_exact_on_every_replica(cluster: SimulatedClus
         machines = [
             replica.machine for name in cluster.nodes for replica in cluster.node(name).replicas.values()
         ]
-        return [version.expires for machine in machines if (version := machine.version(b"k"))]
+        return [version.expires for machine in machines if (version := machine.rows.version(b"k"))]
 
     await kv.put("k", "1", ttl=5)
     await asyncio.sleep(0.3)
@@ -185,7 +185,7 @@ async def test_tentative_value_shows_the_ttl_that_it_will_have(
     cluster.nodes["n3"].kill()
     cluster.nodes["n3"].start()
     cluster.network.heal()
-    await cluster.until(lambda: cluster.node("n1").replicas[0].machine.version(b"removed").value == b"2")
+    await cluster.until(lambda: cluster.node("n1").replicas[0].machine.rows.version(b"removed").value == b"2")
     assert (await kv.get("kept")).text == "2"
     assert await ttls_of(kv, ["kept", "removed"]) == {"kept": 1_000, "removed": None}
 

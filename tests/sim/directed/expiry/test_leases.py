@@ -122,8 +122,8 @@ async def test_keys_that_expire_together_are_deleted_and_garbage_collected_promp
     monkeypatch.setattr(limits, "GC_TOMBSTONES_MAX", 16)
     machine = cluster.node("n1").replicas[0].machine
     await kv.put_many({f"k{number}": "v" for number in range(400)}, ttl=1)
-    await cluster.until(lambda: not machine.keys, within=1.5)
-    await cluster.until(lambda: not machine.tombstones, within=4)
+    await cluster.until(lambda: not machine.rows.keys, within=1.5)
+    await cluster.until(lambda: not machine.rows.tombstones, within=4)
     applied = machine.applied
     await asyncio.sleep(5)
     assert machine.applied == applied

@@ -54,7 +54,7 @@ async def test_partitioned_holder_is_cancelled_before_its_lock_key_expires(
     cluster.outside(3, cluster.network.isolate, "c")
     with pytest.raises(LockLost, match=r"lock/{job} is lost: it was not renewed within 5 s"):
         await hold(kv, 60)
-    assert (cluster.node("n1").replicas[0].machine.keys, asyncio.current_task().cancelling()) == (1, 0)
+    assert (cluster.node("n1").replicas[0].machine.rows.keys, asyncio.current_task().cancelling()) == (1, 0)
 
 
 @on_simulated_cluster()

@@ -146,7 +146,7 @@ async def test_stop_during_row_deletion_leaves_no_applied_position_without_rows(
     """If the shard were added back, its replica would appear up to date but have no data."""
     node = cluster.node("n3")
     await kv.put("k", "v")
-    await cluster.until(lambda: node.replicas[0].machine.version(b"k"))
+    await cluster.until(lambda: node.replicas[0].machine.rows.version(b"k"))
     switch = node.env.store.switch
     stopping = []
 
@@ -193,7 +193,7 @@ async def test_eventual_write_reports_the_acks_that_its_readded_replica_received
     cluster.cut_off("n2")
     put = kv_pb2.PutRequest(key=b"k", value=b"v", consistency=kv_pb2.CONSISTENCY_EVENTUAL, acks=3)
     waiting = asyncio.ensure_future(dispatch(node.kv, put, RequestContext(cluster.loop.now + 60)))
-    await cluster.until(lambda: node.replicas[0].machine.keys)
+    await cluster.until(lambda: node.replicas[0].machine.rows.keys)
     cluster.cut_off("n3")
     replica_manager.remove_replica(0)
     await cluster.until(lambda: 0 in node.replicas or replica_manager.add_replica(0, ("n1", "n2", "n3")))

@@ -278,7 +278,9 @@ async def test_flushes_and_superseded_writes_are_counted(nodes: InMemoryCluster)
     await nodes.put(b"k", consistency=EVENTUAL)
     await nodes.put(b"k")
     await nodes.until(
-        lambda: all(member.replicas[shard].machine.superseded_total == 1 for member in nodes.nodes.values())
+        lambda: all(
+            member.replicas[shard].machine.eventual.superseded_total == 1 for member in nodes.nodes.values()
+        )
     )
     assert await node.storage.flusher.flush()
     shown = exposed(metrics_of(node).read())

@@ -32,7 +32,9 @@ async def await_repair(cluster: SimulatedCluster, value: bytes, *names: str) -> 
     await asyncio.sleep(1)
     machines = [cluster.node(name).replicas[0].machine for name in cluster.nodes]
     assert len({machine.state_hash for machine in machines}) == 1
-    assert [version.value for machine in machines for _, version in machine.scan(b"", None)] == [value] * 6
+    assert [version.value for machine in machines for _, version in machine.rows.scan(b"", None)] == [
+        value
+    ] * 6
 
 
 @pytest.mark.slow
@@ -80,11 +82,11 @@ async def test_half_applied_entry_is_neither_read_nor_flushed(
     stub = cluster.stub("n1")
     for key in (b"a", b"b"):
         await stub.Increment(IncrementRequest(key=key, consistency="CONSISTENCY_EVENTUAL"))
-    await cluster.until(lambda: node.replicas[0].machine.corruption)
+    await cluster.until(lambda: node.replicas[0].machine.rows.corruption)
     before = node.env.store.get(0, b"da")
     assert node.core.replica_set.tables[0].get(b"da") != before
     with pytest.raises(CorruptRow):
-        node.replicas[0].machine.version(b"a")
+        node.replicas[0].machine.rows.version(b"a")
     await node.storage.flusher.flush()
     assert node.env.store.get(0, b"da") == before
 

@@ -25,4 +25,4 @@ async def test_stopping_node_installs_no_snapshot(cluster: SimulatedCluster, kv:
     worker.recover()
     await asyncio.sleep(5)
     assert not node.replicas[0].installing
-    assert node.replicas[0].machine.keys == 0
+    assert node.replicas[0].machine.rows.keys == 0

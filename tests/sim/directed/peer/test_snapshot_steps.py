@@ -75,7 +75,7 @@ async def test_other_shards_are_flushed_between_the_steps(cluster: SimulatedClus
     await begin_snapshot(cluster, kv)
     follower = cluster.node("n3")
     await kv.put(ELSEWHERE, "1")
-    await cluster.until(lambda: follower.replicas[1].machine.version(ELSEWHERE))
+    await cluster.until(lambda: follower.replicas[1].machine.rows.version(ELSEWHERE))
     await follower.storage.flusher.flush()
     assert follower.env.store.get(1, DATA + ELSEWHERE) is not None
     assert stored_values(cluster) == [OLD]
@@ -248,7 +248,7 @@ async def test_replica_that_stopped_at_a_corrupt_key_of_another_side_is_repaired
     follower.replicas[0].machine.mark_corrupt(CorruptRow("a neighboring key is corrupt", shard=1))
     await kv.put(KEYS[0], "1")
     await cluster.until(lambda: follower.peers.scrubber.repaired)
-    assert follower.replicas[0].machine.version(KEYS[0])
+    assert follower.replicas[0].machine.rows.version(KEYS[0])
 
 
 @pytest.mark.interpreted

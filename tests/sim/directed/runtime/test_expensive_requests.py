@@ -46,7 +46,7 @@ async def most_work_in_one_iteration(cluster: SimulatedCluster, calls: Awaitable
         return scan(*bounds)
 
     for replica in node.replicas.values():
-        replica.machine.scan_rows = partial(scan_and_measure, replica.machine.scan_rows)  # type: ignore[method-assign]
+        replica.machine.rows.scan_rows = partial(scan_and_measure, replica.machine.rows.scan_rows)  # type: ignore[method-assign]
     await calls
     return max(works)
 

@@ -100,14 +100,14 @@ async def test_expiry_and_garbage_collection_read_no_uncached_keys_on_the_event_
         await kv.put(key, "v", ttl=5)
         await cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"leased" + key.encode(), lease=lease))
     machine = cluster.node("n1").replicas[0].machine
-    await assert_rows_are_prefetched(cluster, lambda: cluster.until(lambda: not machine.keys))
-    await cluster.until(lambda: not machine.tombstones)
+    await assert_rows_are_prefetched(cluster, lambda: cluster.until(lambda: not machine.rows.keys))
+    await cluster.until(lambda: not machine.rows.tombstones)
     monkeypatch.setattr(cluster.node("n1").storage.shard_gc, "every_second", lambda: None)
     await kv.delete("k")
 
     async def collect_tombstone() -> None:
         monkeypatch.undo()
-        await cluster.until(lambda: not machine.tombstones)
+        await cluster.until(lambda: not machine.rows.tombstones)
 
     await assert_rows_are_prefetched(cluster, collect_tombstone)
 

@@ -168,7 +168,7 @@ async def test_node_withholds_responses_after_token_expiry_and_reports_a_propose
     for follower in filter(None, followers):
         follower.resume()
     assert [await outcome(put), await outcome(get)] == ["OUTCOME_UNKNOWN", "UNAUTHENTICATED"]
-    await cluster.until(lambda: cluster.node("n1").replicas[0].machine.version(KEY))
+    await cluster.until(lambda: cluster.node("n1").replicas[0].machine.rows.version(KEY))
 
 
 @pytest.mark.parametrize("how", REVOCATIONS)

@@ -45,8 +45,8 @@ def test_writes_released_by_one_transaction_get_increasing_revisions(transaction
         writes = [event for event in events if event.key == key and event.superseded is None]
         revisions = [decode_version(event.row).revision for event in writes]
         assert revisions == sorted(set(revisions))
-        assert revisions[-1] == machine.version(key).revision
+        assert revisions[-1] == machine.rows.version(key).revision
         assert writes[-1].old.revision == revisions[-2]
         assert [
-            machine.find_eventual(Origin("b", 1), sequence)[0] for sequence in range(first_sequence, 9, 2)
+            machine.eventual.find(Origin("b", 1), sequence)[0] for sequence in range(first_sequence, 9, 2)
         ] == revisions[-4:]

@@ -58,7 +58,7 @@ def test_numbers_stay_above_deleted_imported_ones() -> None:
     machine.delete(sequential_key(PREFIX, 500))
     machine.delete(first)
     machine.collect(machine.applied)
-    assert list(checked(machine.rows(), Position(machine.applied, 1)))
+    assert list(checked(machine.stored_rows(), Position(machine.applied, 1)))
     machine = machine.reloaded()
     assert put_sequentially(machine) < first == sequential_key(PREFIX, 501)
     machine.put(sequential_key(PREFIX, 900))

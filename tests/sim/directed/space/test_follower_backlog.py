@@ -43,7 +43,7 @@ async def test_follower_applies_a_backlog_that_fits_in_steps(
 ) -> None:
     """The backlog is larger than a WAL segment and the reserve, but needs no snapshot."""
     await build_backlog(cluster, kv, keys_of(0, 45))
-    assert cluster.node("n3").replicas[0].machine.keys == 45
+    assert cluster.node("n3").replicas[0].machine.rows.keys == 45
     assert not cluster.node("n3").peers.snapshots.installed
 
 
@@ -99,7 +99,9 @@ async def test_uncommitted_entry_does_not_block_wal_truncation(
             sim.lose_power()
         for sim in cluster.nodes.values():
             sim.start()
-        await cluster.until(lambda: (node := cluster.nodes["n2"].node) and node.replicas[0].machine.keys == 1)
+        await cluster.until(
+            lambda: (node := cluster.nodes["n2"].node) and node.replicas[0].machine.rows.keys == 1
+        )
     else:
         raft.commits_paused = False
         await kv.put(keys_of(0, 2)[1], "")

@@ -223,7 +223,7 @@ async def test_one_small_node_falls_behind_and_catches_up_after_deletes(
     assert not small.replicas[0].is_leader
     assert small.storage.space.used_bytes < small.storage.space.capacity.size_bytes
     await empty(cluster, kv, keys)
-    await cluster.until(lambda: small.replicas[0].machine.keys == 1)
+    await cluster.until(lambda: small.replicas[0].machine.rows.keys == 1)
 
 
 @pytest.mark.slow
@@ -241,7 +241,7 @@ async def test_follower_without_room_for_a_snapshot_installs_one_after_deletes(
     follower = cluster.node("n3")
     await cluster.until(lambda: not follower.env.store.shards_with_inactive_rows)
     await empty(cluster, kv, keys)
-    await cluster.until(lambda: follower.replicas[0].machine.keys == 1)
+    await cluster.until(lambda: follower.replicas[0].machine.rows.keys == 1)
 
 
 @pytest.mark.interpreted
@@ -273,7 +273,7 @@ async def test_snapshot_waiting_for_wal_space_does_not_block_flushes(
     await asyncio.wait_for(follower.storage.flusher.flush(), 5)
     has_room.set()
     await cluster.until(lambda: follower.peers.snapshots.installed)
-    version = follower.replicas[0].machine.version(b"key")
+    version = follower.replicas[0].machine.rows.version(b"key")
     assert version is not None
     assert version.value == b"new"
 

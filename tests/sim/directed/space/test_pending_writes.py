@@ -129,7 +129,7 @@ async def test_pending_writes_do_not_block_gc_of_the_tombstones_that_take_their_
     for key in keys:
         await kv.delete(key)
     await cluster.until(
-        lambda: not cluster.node(cluster.leader().name).replicas[0].machine.tombstones, within=10
+        lambda: not cluster.node(cluster.leader().name).replicas[0].machine.rows.tombstones, within=10
     )
 
 

@@ -47,7 +47,7 @@ def m(monkeypatch: pytest.MonkeyPatch) -> KeyspaceMachine:
 def send(m: KeyspaceMachine, room_bytes: int = 0, **fields: Any) -> object:
     """Apply a request. All requests have the same id."""
     command = Command(keyspace=keyspaces_pb2.KeyspaceRequest(keyspace=NAME, **fields))
-    command.space_allowance = room_bytes and m.space.total + room_bytes
+    command.space_allowance = room_bytes and m.rows.space.total + room_bytes
     return m.do(command, request=request(bytes(16), 1))
 
 
@@ -108,7 +108,11 @@ def test_request_that_is_refused_after_its_delete_begins_nothing(m: KeyspaceMach
     reads = [range_op(key=b"k20", range_end=b"l")] * 4_000
     with pytest.raises(KeyspaceError, match="too much work"):
         m.change(txn={"success": [delete_op(key=b"k", range_end=b"k20"), *reads]})
-    assert (m.keyspace.deletion, m.set(b"z").header.revision, m.keys) == (None, REVISION + 1, len(KEYS) + 1)
+    assert (m.keyspace.deletion, m.set(b"z").header.revision, m.rows.keys) == (
+        None,
+        REVISION + 1,
+        len(KEYS) + 1,
+    )
 
 
 def test_range_with_only_tombstones_takes_no_revision(m: KeyspaceMachine) -> None:
@@ -123,7 +127,7 @@ def test_range_with_only_tombstones_takes_no_revision(m: KeyspaceMachine) -> Non
 def test_keyspace_is_locked_until_the_last_step(m: KeyspaceMachine) -> None:
     send(m, delete_range=ALL)
     m.step()
-    SnapshotValidator(Position(m.applied, 1)).check(m.rows())
+    SnapshotValidator(Position(m.applied, 1)).check(m.stored_rows())
     m.restart()
     m.sequence(eventual(1, PREFIX + KEYS[0]))
     m.expire(10_000)
@@ -141,12 +145,12 @@ def test_keyspace_is_locked_until_the_last_step(m: KeyspaceMachine) -> None:
     ]
     assert [type(result) for result in refused] == [Locked] * len(refused)
     assert isinstance(m.prepare(txn(5), part(put(b"outside"), ranged(b"f"))), Vote)
-    assert (m.revision, m.value(PREFIX + KEYS[0]), m.keys) == (REVISION, None, len(KEYS) - 5)
+    assert (m.revision, m.value(PREFIX + KEYS[0]), m.rows.keys) == (REVISION, None, len(KEYS) - 5)
     m.finish_deletion()
     deletes = [(REVISION + 1, key, None) for key in KEYS]
     assert m.history(REVISION + 1) == [*deletes, (REVISION + 2, KEYS[0], b"e")]
     assert isinstance(send(m, delete_range=ALL), TxnResult)
-    assert m.keys == 1
+    assert m.rows.keys == 1
 
 
 @pytest.mark.parametrize("fields", [{"delete_range": ALL}, {"lease_revoke": {"ID": 7}}])
@@ -169,7 +173,7 @@ def test_blocked_increments_do_not_share_a_native_revision_with_the_delete(
 def test_expired_lease_waits_for_a_reader_of_its_last_key(m: KeyspaceMachine) -> None:
     m.prepare(txn(1), part(get(PREFIX + KEYS[-1])))
     m.expire(10_000)
-    assert (m.keyspace.deletion, m.keys) == (None, len(KEYS))
+    assert (m.keyspace.deletion, m.rows.keys) == (None, len(KEYS))
     m.resolve(txn(1))
     m.expire(10_001)
     m.finish_deletion()
@@ -184,14 +188,14 @@ def test_lease_also_loses_its_keys_outside_the_keyspace(m: KeyspaceMachine) -> N
     m.expire(10_000)
     m.finish_deletion()
     m.expire(10_001)
-    assert (m.keys, m.revision, m.expiry.is_idle, m.expiry.names.by_name) == (0, REVISION + 1, True, {})
+    assert (m.rows.keys, m.revision, m.expiry.is_idle, m.expiry.names.by_name) == (0, REVISION + 1, True, {})
 
 
 def test_lease_of_a_dropped_keyspace_ends_in_batches(m: KeyspaceMachine) -> None:
     m.change(drop={})
     for _ in range(2):
         m.expire(10_000)
-    assert (m.keys, m.keyspace.deletion, m.expiry.is_idle) == (0, None, True)
+    assert (m.rows.keys, m.keyspace.deletion, m.expiry.is_idle) == (0, None, True)
 
 
 @pytest.mark.parametrize("fields", [{"delete_range": ALL}, {"lease_revoke": {"ID": 7}}])
@@ -200,13 +204,13 @@ def test_deletion_finishes_without_space_and_gives_up_its_history(fields: Any) -
     assert send(m, 1, **fields) == Unfinished(NAME)
     m.step(2_000 + rules.DELETES_WITHOUT_SPACE * (4_600 if "lease_revoke" in fields else 600))
     assert m.keyspace.change(REVISION + 1, 0) is not None
-    left = m.keys
+    left = m.rows.keys
     m.step(1)
-    assert m.keys == max(0, left - rules.DELETES_WITHOUT_SPACE) > 0
+    assert m.rows.keys == max(0, left - rules.DELETES_WITHOUT_SPACE) > 0
     m.collect_history()
     assert m.keyspace.info.history_size_bytes == 0
     m.step(1)
-    assert (m.keys, m.revision, m.keyspace.info.compacted) == (0, REVISION + 1, REVISION + 2)
+    assert (m.rows.keys, m.revision, m.keyspace.info.compacted) == (0, REVISION + 1, REVISION + 2)
     assert isinstance(send(m, 1, **fields), TxnResult)
     m.set(b"z")
     assert m.history(REVISION + 2) == [(REVISION + 2, b"z", b"v")]
@@ -246,7 +250,7 @@ def test_step_deletes_several_small_ranges(monkeypatch: pytest.MonkeyPatch) -> N
     assert m.change(txn={"success": [delete_op(key=key) for key in KEYS]}) == Unfinished(NAME)
     first = m.applied
     m.finish_deletion()
-    assert (m.keys, m.applied - first <= 3) == (0, True)
+    assert (m.rows.keys, m.applied - first <= 3) == (0, True)
 
 
 @pytest.mark.parametrize(
@@ -263,7 +267,7 @@ def test_expired_lease_waits_only_for_readers_of_its_keys(
     m.prepare(txn(1), reads)
     m.expire(10_000)
     m.finish_deletion()
-    assert m.keys == (len(KEYS) if waits else 0)
+    assert m.rows.keys == (len(KEYS) if waits else 0)
 
 
 @pytest.mark.parametrize("is_second", [False, True])
@@ -274,7 +278,7 @@ def test_delete_is_refused_if_the_history_has_no_room_for_its_first_deleted_keys
     deletes = [delete_op(key=b"k", range_end=b"k20")] * is_second + [delete_op(**ALL, prev_kv=True)]
     refusal = send(m, 50_000, txn={"success": deletes})
     assert isinstance(refusal, KeyspaceError)
-    assert ("prev_kv" in refusal.message, m.keyspace.deletion, m.keys) == (True, None, len(KEYS))
+    assert ("prev_kv" in refusal.message, m.keyspace.deletion, m.rows.keys) == (True, None, len(KEYS))
 
 
 def test_delete_is_refused_if_no_session_could_store_the_other_results(
@@ -284,7 +288,7 @@ def test_delete_is_refused_if_no_session_could_store_the_other_results(
     monkeypatch.setattr(rules, "KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX", 100)
     with pytest.raises(KeyspaceError, match="too large to keep"):
         m.change(txn={"success": [range_op(**ALL), delete_op(**ALL)]})
-    assert (m.keyspace.deletion, m.keys) == (None, len(KEYS))
+    assert (m.keyspace.deletion, m.rows.keys) == (None, len(KEYS))
 
 
 def test_delete_is_refused_if_no_snapshot_could_carry_its_ranges(m: KeyspaceMachine) -> None:
@@ -292,7 +296,7 @@ def test_delete_is_refused_if_no_snapshot_could_carry_its_ranges(m: KeyspaceMach
     deletes = [delete_op(key=bytes(4_000))] * (REQUEST_SIZE_BYTES_CEILING // 4_008)
     with pytest.raises(KeyspaceError, match="too large to keep"):
         m.change(txn={"success": [delete_op(**ALL), *deletes]})
-    assert (m.keyspace.deletion, m.keys) == (None, len(KEYS))
+    assert (m.keyspace.deletion, m.rows.keys) == (None, len(KEYS))
 
 
 @pytest.mark.parametrize("seed", range(12))

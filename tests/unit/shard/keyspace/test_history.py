@@ -138,13 +138,13 @@ def test_state_survives_a_restart_and_passes_the_check_of_a_snapshot() -> None:
     assert (m.keyspace.info, m.history(), m.read(**ALL)) == before
     [lease] = m.expiry.leases.active.values()
     assert lease.ttl_ms == 1000 * rules.KEYSPACE_LEASE_TTL_S_MAX
-    assert list(checked(m.rows(), Position(m.applied, 1))) == m.rows()
+    assert list(checked(m.stored_rows(), Position(m.applied, 1))) == m.stored_rows()
 
 
 def test_shard_without_keyspaces_stores_nothing_for_them() -> None:
     m = Machine()
     m.put(b"etcd/{x}a")
-    assert {key[:1] for key, _ in m.rows()} == {b"d", b"h", b"m"}
+    assert {key[:1] for key, _ in m.stored_rows()} == {b"d", b"h", b"m"}
 
 
 def test_compaction_keeps_its_own_revision_whole() -> None:
@@ -218,7 +218,7 @@ def test_many_deletes_list_each_lock_once() -> None:
     m = KeyspaceMachine()
     m.change(txn={"success": [put_op(key) for key in (b"a", b"b", b"c")]})
     m.prepare(txn(1), part(get(PREFIX + b"z")))
-    locks = locks_of(m.core, request_of(txn={"success": [delete_op(**ALL)] * 10}))
+    locks = locks_of(m.transactions.locks, request_of(txn={"success": [delete_op(**ALL)] * 10}))
     assert locks.writes == (PREFIX, PREFIX + b"z")
 
 
@@ -236,12 +236,12 @@ def test_corrupt_row_is_found_before_the_proposal(fields: Any) -> None:
     m.change(txn={"success": [put_op(key) for key in (b"a", b"b", b"c")]})
     m.change(delete_range=ALL)
     m.set(b"z")
-    verify_rows(m.core, request_of(**fields))
+    verify_rows(m.core.rows, request_of(**fields))
     assert m.revision == 4
     m.restart()
     m.store.corrupt(0, DATA + PREFIX + b"z")
     with pytest.raises(CorruptRow):
-        verify_rows(m.core, request_of(**fields))
+        verify_rows(m.core.rows, request_of(**fields))
 
 
 def test_lease_id_can_be_granted_again_after_its_end() -> None:
@@ -276,8 +276,8 @@ def test_drop_deletes_keys_leases_and_history_in_batches() -> None:
         entries += 1
         assert entries < 100
     assert entries > 5
-    assert m.keys == 0
-    assert not [key for key, _ in m.rows() if key[:1] in b"jukqz"]
+    assert m.rows.keys == 0
+    assert not [key for key, _ in m.stored_rows() if key[:1] in b"jukqz"]
     assert m.change(create={}).header.revision == 1
 
 

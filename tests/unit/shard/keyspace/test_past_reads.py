@@ -118,7 +118,7 @@ def test_work_of_an_entry_does_not_depend_on_the_index(pods: KeyspaceMachine) ->
     works = []
     for _ in range(2):
         before = pods.core.meter.total
-        list(evaluate.Evaluation(pods.core, pods.expiry, pods.keyspace, request, True).run())
+        list(evaluate.Evaluation(pods.core.rows, pods.keyspace, request, True).run())
         works.append(pods.core.meter.total - before)
         pods.restart()
     assert works[0] == works[1]

@@ -1,0 +1,200 @@
+"""Applies the eventual writes that a shard's leader has sequenced (docs/protocols/eventual.md)."""
+
+from __future__ import annotations
+
+import struct
+from collections import OrderedDict, deque
+from typing import Final
+
+from kvapi.v1 import kv_pb2
+from kvnode import limits, rules
+from kvnode.errors import CorruptRow
+from kvnode.invariant import invariant
+from kvnode.protocol.eventual.conflict import NOT_A_NUMBER, Stamp, Superseded, resolve_conflict
+from kvnode.protocol.eventual.watermarks import Watermarks
+from kvnode.protocol.eventual.write import Write, decode_write
+from kvnode.protocol.two_phase_commit.locks import WORK_COUNTED_MIN, Locks, LockTable
+from kvnode.shard.apply_result import Sequenced
+from kvnode.shard.blocked_writes import BlockedWrites
+from kvnode.shard.budget import write_cost
+from kvnode.shard.counters import changed
+from kvnode.shard.event_buffer import Source
+from kvnode.shard.row_layout import SUPERSEDED, WAITING, after_prefix
+from kvnode.shard.row_writer import RowWriter
+from kvnode.shard.rows import Rows
+from kvnode.shard.superseded import Settled, SupersededRecord, decode_superseded, encode_superseded
+from kvnode.shard.version import encode_version
+from kvnode.types import Hlc, Index, Origin
+
+EVENTUAL: Final[int] = kv_pb2.EVENT_CAUSE_EVENTUAL
+_U64: Final = struct.Struct(">Q")
+
+
+class EventualWrites:
+    """The eventual writes in a shard's log. Each is applied, superseded, or blocked by a lock."""
+
+    def __init__(
+        self, rows: Rows, writer: RowWriter, locks: LockTable, sequenced: Watermarks, superseded_total: int
+    ) -> None:
+        """Load the superseded and the blocked writes. The last two arguments are fields of the META row."""
+        self._rows = rows
+        self._writer = writer
+        self._locks = locks
+        self.sequenced = sequenced
+        self.superseded_total = superseded_total
+        self.settled: list[Settled] = []
+        """The traced or superseded writes that were applied since the last `Replica.ready`."""
+        self.recent: deque[tuple[Origin, int, Index, bytes]] = deque()
+        """The origin, sequence number, revision and key of recently applied writes.
+
+        This serves status queries only and is not replicated state.
+        """
+        self.superseded: OrderedDict[tuple[Origin, int], SupersededRecord] = OrderedDict()
+        for _, row in rows.table.scan(SUPERSEDED, after_prefix(SUPERSEDED)):
+            record = decode_superseded(row)
+            self.superseded[record.origin, record.sequence] = record
+        self.blocked = BlockedWrites()
+        for key, row in rows.table.scan(WAITING, after_prefix(WAITING)):
+            write = decode_write(row)
+            self.blocked.restore(_U64.unpack_from(key, 1)[0], write, self.work_of(write))
+
+    def find(self, origin: Origin, sequence: int) -> tuple[Index, bytes]:
+        """Return the revision and key of a recently applied eventual write, or (0, b"") if it is not found.
+
+        A linear search suffices, because queries are rare and mostly concern the latest writes.
+        """
+        for placed in reversed(self.recent):
+            if placed[1] == sequence and placed[0] == origin:
+                return placed[2], placed[3]
+        return 0, b""
+
+    def work_of(self, write: Write) -> int:
+        """Return the work of applying an eventual write now."""
+        try:
+            old = self._rows.version(write.key)
+        except CorruptRow:  # Applying the write reports the row.
+            old = None
+        return write_cost(write.key, len(write.value), old)
+
+    def sequence_all(self, index: Index, now: Hlc, writes: list[Write]) -> Sequenced:
+        """Sequence the writes of one entry."""
+        reached: dict[Origin, int] = {}
+        for write in writes:
+            reached[write.origin] = max(reached.get(write.origin, 0), self._sequence(index, now, write))
+        return Sequenced(reached)
+
+    def _sequence(self, index: Index, now: Hlc, write: Write) -> int:
+        """Apply an eventual write, or block it if its key is locked.
+
+        Skip duplicates. Return its sequence number.
+        """
+        origin = write.origin
+        sequence = write.sequence
+        expected = self.sequenced[origin] + 1
+        if sequence < expected:
+            return sequence
+        invariant(
+            sequence == expected,
+            "eventual write %s %s is out of order, expected %s",
+            origin,
+            sequence,
+            expected,
+        )
+        self.sequenced[origin] = sequence
+        if self._locks and self._locks.is_locked(write.key):
+            number = self.blocked.add(write, self.work_of(write))
+            self._rows.table.put(WAITING + _U64.pack(number), write.encode())
+        else:
+            self._apply(index, now, write)
+        return sequence
+
+    def _apply(self, index: Index, now: Hlc, write: Write) -> None:
+        origin = write.origin
+        key = write.key
+        base = write.base
+        sequence = write.sequence
+        old = self._rows.version(key)
+        self._writer.begin_revision()
+        self._writer.events.source = source_of(write)
+        # Clamp a timestamp from a fast clock to the leader's time plus the maximum clock skew.
+        hlc = min(write.hlc, now + (rules.CLOCK_SKEW_MS_MAX << 16))
+        adds = write.adds
+        if old is not None and (adds or base >= old.effective_index or origin == (old.node, old.incarnation)):
+            # The write is an increment, or its origin had seen or written the old version. It is therefore
+            # ordered after that version regardless of clock skew.
+            hlc = max(hlc, old.hlc + 1)
+        value = changed(old, write.change)
+        lost: Superseded | None
+        if adds:
+            lost = None if value is not None else Superseded(NOT_A_NUMBER, old.revision if old else 0)
+        else:
+            stamp = Stamp(hlc, origin.node, origin.incarnation)
+            lost = resolve_conflict(stamp, base, old.current if old else None, self._rows.gc_threshold)
+        if lost is not None or self._writer.events.source.traceparent:
+            self.settled.append(Settled(write, index, lost))
+        if lost is not None:
+            self._writer.events.add(index, key, encode_version(value, hlc=hlc), None, lost)
+            self._remember_superseded(SupersededRecord(origin, sequence, key, index, lost, hlc))
+        else:
+            strong_index = old.strong_index if old else self._rows.gc_threshold
+            ttl_ms = 0 if value is None else write.ttl_ms
+            expires, lease = self._rows.expiry.lifetime(ttl_ms, 0, old if write.keep_ttl else None)
+            self._writer.write(
+                key,
+                value,
+                old,
+                revision=index,
+                hlc=hlc,
+                strong_index=strong_index,
+                node=origin.node,
+                incarnation=origin.incarnation,
+                expires=expires,
+                lease=lease,
+            )
+            self.recent.append((origin, sequence, index, key))
+            if len(self.recent) > limits.SEQUENCED_WRITES_PER_SHARD_MAX:
+                self.recent.popleft()
+
+    def _remember_superseded(self, record: SupersededRecord) -> None:
+        self.superseded_total += 1
+        self._rows.table.put(SUPERSEDED + _U64.pack(self.superseded_total), encode_superseded(record))
+        self.superseded[record.origin, record.sequence] = record
+        if len(self.superseded) > rules.SUPERSEDED_WRITES_PER_SHARD_MAX:
+            self.superseded.popitem(last=False)
+            self._rows.table.delete(
+                SUPERSEDED + _U64.pack(self.superseded_total - rules.SUPERSEDED_WRITES_PER_SHARD_MAX)
+            )
+        self._writer.mix(record.key)
+
+    def apply_blocked(self, index: Index, now: Hlc, released: Locks) -> None:
+        """Apply the eventual writes that only the released locks have blocked."""
+        covered = self.blocked.covered_by(released)
+        first_event = len(self._writer.events.keys)
+        unlocked = self.blocked.take([key for key in covered if not self._locks.is_locked(key)])
+        if len(covered) >= WORK_COUNTED_MIN:
+            self._rows.meter.total += len(covered)
+        for number, write in unlocked:
+            self._rows.table.delete(WAITING + _U64.pack(number))
+            self._apply(index, now, write)
+        if len(unlocked) > 1:
+            self._separate_revisions(first_event)
+
+    def _separate_revisions(self, first_event: int) -> None:
+        """Give each value its own revision if this entry applied several eventual writes to one key
+        (invariant 30).
+
+        The last value keeps the entry's index, which is the stored revision. The earlier values exist only in
+        events and in responses of `KV.Operation`, and get the indexes just below. The key has not used those
+        indexes, because each of the writes was sequenced by a separate entry while the key was locked.
+        """
+        revisions = self._writer.events.separate_revisions(first_event)
+        for back in range(1, min(len(revisions), len(self.recent)) + 1):
+            origin, sequence, _, key = self.recent[-back]
+            self.recent[-back] = (origin, sequence, revisions[-back], key)
+
+
+def source_of(write: Write) -> Source:
+    """Return the event source for an eventual write."""
+    return Source(
+        EVENTUAL, f"{write.origin.node}.{write.origin.incarnation}.{write.sequence}", write.traceparent
+    )
