@@ -161,6 +161,8 @@ SERVER = (
     "kvnode/runtime/prefetch.py",
     "kvnode/runtime/request_context.py",
     "kvnode/runtime/space.py",
+    "kvnode/runtime/space_admission.py",
+    "kvnode/runtime/space_measurements.py",
     "kvnode/runtime/waiters.py",
     "kvnode/runtime/wal_batch.py",
     "kvnode/runtime/work_queue.py",

@@ -159,6 +159,80 @@ def _address_problems(
     return problems
 
 
+class _Leader(NamedTuple):
+    """The leader of a shard, with the lag of each follower in entries."""
+
+    term: int
+    name: str
+    lag: Mapping[str, int]
+
+
+def _leaders(statuses: Mapping[str, cluster_pb2.StatusResponse]) -> dict[int, _Leader]:
+    """Return the leader of each shard that one of the nodes claims to lead."""
+    from kvapi.v1.kv_pb2 import ROLE_LEADER
+
+    leaders: dict[int, _Leader] = {}
+    for name, status in statuses.items():
+        for shard in status.shards:
+            # A partitioned leader may still claim leadership, so the highest term wins.
+            known = leaders.get(shard.shard)
+            if shard.role == ROLE_LEADER and (known is None or shard.term >= known.term):
+                leaders[shard.shard] = _Leader(shard.term, name, shard.lag)
+    return leaders
+
+
+def _member_warnings(members: Sequence[cluster_pb2.Member], heard: Collection[str]) -> list[str]:
+    """Describe the members that only their peers can reach, and those that do not lead for now."""
+    warnings = []
+    if heard:
+        warnings.append(
+            f"{', '.join(heard)} {'is' if len(heard) == 1 else 'are'} {NOT_FROM_HERE}, but ACTIVE according "
+            "to the other nodes; run kvctl where it can reach all advertised addresses to check disks and lag"
+        )
+    for member in members:
+        if member.recently_degraded and not member.degraded:
+            warnings.append(f"{member.name} was degraded, and leads again once it has stayed well")
+        if member.cordoned:
+            warnings.append(
+                f"{member.name} is cordoned; to let it lead, run kvctl node uncordon {member.name}"
+            )
+    return warnings
+
+
+def _state_problem(
+    name: str, response: cluster_pb2.StatusResponse, state: str, leaders: Mapping[int, _Leader]
+) -> str:
+    """Describe the most serious reason why a node does not serve normally, or return an empty string."""
+    if response.damaged_shards:
+        return f"{name} has corrupt rows in shard {numbers_text(response.damaged_shards)}: see its log"
+    if response.out_of_space:
+        return f"{name} is out of disk space and rejects writes"
+    if response.store_full and state == "RECOVERING":
+        return (
+            f"{name} is full ({used_text(response)} in use) and has not caught up: if this persists, "
+            "give it more space, or replace it with an empty node that has room for the data and one "
+            "more copy of a shard (kvctl node replace)"
+        )
+    if response.store_full:
+        return (
+            f"{name} is full ({used_text(response)} in use) and rejects new data: delete keys, or add space"
+        )
+    if state != "ACTIVE":
+        return f"{name} is {state}, not ACTIVE"
+    # On an idle shard, a partitioned replica has no lag, so also check which leader it follows.
+    wrong_leader = [
+        replica.shard
+        for replica in response.shards
+        if replica.shard in leaders and replica.leader != leaders[replica.shard].name
+    ]
+    if wrong_leader:
+        return (
+            f"{name} does not follow the leader of shard{'s' * (len(wrong_leader) > 1)} "
+            f"{numbers_text(wrong_leader)}"
+        )
+    return ""
+
+
 def evaluate_health(
     topology: cluster_pb2.TopologyResponse,
     responses: Mapping[str, cluster_pb2.StatusResponse | CliError],
@@ -173,31 +247,14 @@ def evaluate_health(
     heard = heard or {}
     addresses = {member.name: member.address for member in topology.members}
     responses = {name: _check_identity(name, response) for name, response in responses.items()}
-    leaders: dict[int, tuple[int, str, Mapping[str, int]]] = {}
-    for name, status in successes(responses).items():
-        for shard in status.shards:
-            # A partitioned leader may still claim leadership, so the highest term wins.
-            if shard.role == kv_pb2.ROLE_LEADER and shard.term >= leaders.get(shard.shard, (0, "", {}))[0]:
-                leaders[shard.shard] = (shard.term, name, shard.lag)
+    leaders = _leaders(successes(responses))
     problems = _address_problems(topology, responses)
-    warnings = list(topology.warnings)
-    if heard:
-        warnings.append(
-            f"{', '.join(heard)} {'is' if len(heard) == 1 else 'are'} {NOT_FROM_HERE}, but ACTIVE according "
-            "to the other nodes; run kvctl where it can reach all advertised addresses to check disks and lag"
-        )
-    for member in (*heard.values(), *(status.node for status in successes(responses).values())):
-        if member.degraded:
-            problems.append(degraded_text(member))
-        elif member.recently_degraded:
-            warnings.append(f"{member.name} was degraded, and leads again once it has stayed well")
-        if member.cordoned:
-            warnings.append(
-                f"{member.name} is cordoned; to let it lead, run kvctl node uncordon {member.name}"
-            )
+    members = [*heard.values(), *(status.node for status in successes(responses).values())]
+    problems += [degraded_text(member) for member in members if member.degraded]
+    warnings = [*topology.warnings, *_member_warnings(members, heard)]
     nodes: list[dict[str, Any]] = []
     for name, response in responses.items():
-        lags = {number: lag[name] for number, (_, _, lag) in leaders.items() if name in lag}
+        lags = {number: leader.lag[name] for number, leader in leaders.items() if name in leader.lag}
         row = {"name": name, "address": addresses[name], "state": "", "leads": 0, "shards": 0}
         nodes.append(row | {"lag": max(lags.values(), default=0)})
         if isinstance(response, CliError):
@@ -208,39 +265,11 @@ def evaluate_health(
         state = enum_name(message_pb2.NodeState, response.node.state)
         leads = sum(shard.role == kv_pb2.ROLE_LEADER for shard in response.shards)
         nodes[-1].update(state=state, leads=leads, shards=len(response.shards))
-        # On an idle shard, a partitioned replica has no lag, so also check which leader it follows.
-        wrong_leader = [
-            replica.shard
-            for replica in response.shards
-            if replica.shard in leaders and replica.leader != leaders[replica.shard][1]
-        ]
         if warning := response.certificate_warning:
             is_critical = response.certificate_critical or response.certificate_expires_s <= 0
             (problems if is_critical else warnings).append(f"{name}: {warning}")
-        if response.damaged_shards:
-            problems.append(
-                f"{name} has corrupt rows in shard {numbers_text(response.damaged_shards)}: see its log"
-            )
-        elif response.out_of_space:
-            problems.append(f"{name} is out of disk space and rejects writes")
-        elif response.store_full and state == "RECOVERING":
-            problems.append(
-                f"{name} is full ({used_text(response)} in use) and has not caught up: if this persists, "
-                "give it more space, or replace it with an empty node that has room for the data and one "
-                "more copy of a shard (kvctl node replace)"
-            )
-        elif response.store_full:
-            problems.append(
-                f"{name} is full ({used_text(response)} in use) and rejects new data: delete keys, "
-                "or add space"
-            )
-        elif state != "ACTIVE":
-            problems.append(f"{name} is {state}, not ACTIVE")
-        elif wrong_leader:
-            problems.append(
-                f"{name} does not follow the leader of shard{'s' * (len(wrong_leader) > 1)} "
-                f"{numbers_text(wrong_leader)}"
-            )
+        if problem := _state_problem(name, response, state, leaders):
+            problems.append(problem)
         for number, lag in lags.items():
             if lag > LAG_ENTRIES_MAX:
                 problems.append(f"{name} is {lag:,} entries behind the leader of shard {number}")

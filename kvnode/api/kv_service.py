@@ -187,7 +187,7 @@ class KvService:
             return _InTurn(self.services, context, work, partial(self._operation_for, request, context))
         return self._operation_for(request, context)
 
-    def _operation_for(self, request: Any, context: RequestContext) -> Operation:
+    def _operation_for(self, request: Any, context: RequestContext) -> Operation:  # noqa: C901 - A dispatch.
         services = self.services
         shard_map = services.shard_map
         proposer = services.proposer

@@ -296,8 +296,8 @@ def collect_storage(
     """Yield the use of disk space and memtables, and the durations of flushes."""
     yield Sample(families.WAL_SIZE, (), wal.size_bytes)
     yield Sample(families.STORE_SIZE, (), store.size_bytes)
-    yield Sample(families.STORE_USED, (), space.used_bytes)
-    yield Sample(families.STORE_LIMIT, (), space.capacity.limit_bytes)
+    yield Sample(families.STORE_USED, (), space.measured.used_bytes)
+    yield Sample(families.STORE_LIMIT, (), space.measured.capacity.limit_bytes)
     yield Sample(families.STORE_FULL, (), not space.has_room(me))
     yield Sample(families.DISK_FREE, (), disk.free_bytes())
     yield Sample(families.OUT_OF_SPACE, (), driver.out_of_space)

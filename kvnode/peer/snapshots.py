@@ -359,7 +359,7 @@ class Snapshots:
         backoff = min(2 * previous.backoff, PAUSE_MAX) if previous else PAUSE_MIN
         # The first attempt may have failed only because the snapshots of other shards arrived with it.
         until = now + max(backoff, PAUSE_FACTOR * (now - incoming.began_at) if previous else 0.0)
-        room_bytes = self.space.snapshot_room_bytes(sender) + self.space.step_bytes_max
+        room_bytes = self.space.snapshot_room_bytes(sender) + self.space.measured.step_bytes_max
         self._refusals[incoming.replica.shard] = _Refusal(backoff, until, room_bytes)
         self.space.on_snapshot_refused(incoming.replica, sender)
 

@@ -141,7 +141,7 @@ class Proposer:
 
     def deletes_per_entry_max(self, count: int) -> int:
         """Return `count`, or less if the node has no room to flush that many deletes."""
-        return self._space.rows_per_shard_max(count)
+        return self._space.measured.rows_per_shard_max(count)
 
     def propose(self, replica: Replica, command: Command, waiter: Any, timeline: Timeline) -> Index:
         """Propose a command and return its log index. `waiter` receives the result.

@@ -65,12 +65,14 @@ class CatchUp(Subsystem):
     @property
     def retained_bytes(self) -> int:
         """The disk space of the retained segments at the last measurement."""
-        return self.space.disk_usage.retained_bytes
+        return self.space.measured.disk_usage.retained_bytes
 
     def tick(self) -> None:
         """Tell the WAL what to retain, and delete the segments that exceed it."""
         space = self.space
-        affordable_bytes = retention_bytes(space.disk_usage, space.capacity, space.storage, space.used_bytes)
+        affordable_bytes = retention_bytes(
+            space.measured.disk_usage, space.measured.capacity, space.storage, space.measured.used_bytes
+        )
         self.wal.retention_bytes = 0 if space.report.is_full else min(self.size_bytes_max, affordable_bytes)
         self.wal.needed_after = {
             shard: replica.raft.needed_after for shard, replica in self.driver.replicas.items()

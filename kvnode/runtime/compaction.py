@@ -20,7 +20,8 @@ from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import Flusher
 from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.pacer import Pacer
-from kvnode.runtime.space import Space, mib
+from kvnode.runtime.space import Space
+from kvnode.runtime.space_admission import mib
 from kvnode.runtime.sweeper import Sweeper
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import Worker
@@ -77,7 +78,7 @@ class Compaction(Subsystem):
 
     def _return_to_quota(self) -> None:
         """Compact a file that a snapshot has grown beyond the quota. Its pages are reusable in any case."""
-        capacity = self._space.capacity
+        capacity = self._space.measured.capacity
         usage = self._store.usage()
         now = self._driver.loop.time()
         if capacity.bound != "storage.quota_bytes" or usage.file_bytes <= capacity.size_bytes:
@@ -104,7 +105,8 @@ class Compaction(Subsystem):
             # While an old reader exists, freed pages cannot be reused, so each step would grow the file.
             while self._is_repack_due() and not self._store.usage().has_old_reader:
                 size_bytes = min(
-                    max(self._space.capacity.reserve_bytes // 32, REPACK_STEP_SIZE_BYTES_MIN), STEP_SIZE_BYTES
+                    max(self._space.measured.capacity.reserve_bytes // 32, REPACK_STEP_SIZE_BYTES_MIN),
+                    STEP_SIZE_BYTES,
                 )
                 try:
                     position = await self._worker.submit(
@@ -166,7 +168,8 @@ class Compaction(Subsystem):
     def _margin_bytes(self) -> int:
         """Return the free space that the copy must leave to flushes."""
         return max(
-            MARGIN_BYTES_MIN, min(self._space.capacity.reserve_bytes, self._space.usage.used_bytes) // 4
+            MARGIN_BYTES_MIN,
+            min(self._space.measured.capacity.reserve_bytes, self._space.measured.usage.used_bytes) // 4,
         )
 
     def _pace(self, rows: Iterable[Row]) -> Iterable[Row]:

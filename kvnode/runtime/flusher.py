@@ -181,7 +181,9 @@ class Flusher(Subsystem):
         transaction, so that neither starves the other on a slow disk.
         """
         turn_bytes = min(self._committing_rows * STEP_PAGES * self._space.page_bytes, STEPS_SIZE_BYTES_MAX)
-        return min(max(turn_bytes // writers, limits.SNAPSHOT_STEP_SIZE_BYTES), self._space.step_bytes_max)
+        return min(
+            max(turn_bytes // writers, limits.SNAPSHOT_STEP_SIZE_BYTES), self._space.measured.step_bytes_max
+        )
 
     def tick(self) -> None:
         """Start a flush if one is due or the disk is full, unless the previous one is still running."""

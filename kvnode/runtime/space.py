@@ -3,6 +3,9 @@
 A node is *full* when the bytes in use reach the limit, which is the capacity minus a reserve. It then rejects
 writes that add data, but does everything else. Being *out of space* (`Driver.out_of_space`) is the last line
 of defence: no entry can be written to the WAL.
+
+`space_measurements` measures, and `space_admission` has the rule for writes. `Space` connects the two, and
+counts what the node has accepted since the last measurement.
 """
 
 from __future__ import annotations
@@ -15,11 +18,20 @@ import structlog
 
 from kvapi.v1.failure_detection_pb2 import SpaceReport
 from kvnode.codec.messages import LogEntry
-from kvnode.errors import CorruptRow, NoSpace, Overloaded, Unavailable
+from kvnode.errors import CorruptRow, KvnodeError, NoSpace, Overloaded, Unavailable
 from kvnode.protocol.eventual.pending import UNLIMITED
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.raft.progress import Mode
 from kvnode.runtime.driver import Driver
+from kvnode.runtime.space_admission import (
+    STILL_WORKS,
+    Admission,
+    PeerHeadroom,
+    admission_of,
+    explain_full,
+    mib,
+)
+from kvnode.runtime.space_measurements import FLUSH_SIZE_BYTES_MIN, SpaceMeasurements
 from kvnode.shard.growth import adds_data
 from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
@@ -28,7 +40,7 @@ from kvnode.storage.capacity import LOG_SEGMENTS_MIN, capacity_of
 from kvnode.storage.disk import BALLAST_NAME, Disk, OutOfSpace
 from kvnode.storage.long_keys import LONG_KEY_FACTOR
 from kvnode.storage.memtable import Table
-from kvnode.storage.store import Store, StoreUsage
+from kvnode.storage.store import Store
 from kvnode.storage.wal import Wal
 from kvnode.types import Index, NodeName, Seconds, Shard
 
@@ -49,20 +61,10 @@ OVERRUN_TIME: Final[Seconds] = 1.0
 """The time for which a replica accepts no entries after one did not fit."""
 STUCK_TIME: Final[Seconds] = 5.0
 """The time for which tombstones are kept for a follower that is stuck."""
-FLUSH_SIZE_BYTES_MIN: Final = 16 * 1024
-"""The minimum size for which a flush is started early."""
 AMPLE_RESERVES: Final = 4
 """A node reports its headroom only while that is smaller than this multiple of its reserve."""
 AMPLE_SEGMENTS: Final = 16
 """A WAL with room for this many segments keeps enough of it while the store grows by one burst of writes."""
-STILL_WORKS: Final = (
-    "Writes that add data are rejected until there is room; reads, deletes and expiry still work"
-)
-
-
-def mib(size_bytes: int) -> str:
-    """Format a size for an error message."""
-    return f"{size_bytes / 2**20:,.1f} MiB"
 
 
 def _copies(replica: Replica) -> int:
@@ -79,54 +81,6 @@ def _lag_bytes(leader: Replica, name: NodeName) -> int:
     # A new leader knows no match yet, but probes from where the follower's log probably ends.
     index = progress.next - 1 if progress.mode is Mode.PROBE else progress.match
     return log.size_bytes_after(index) * _copies(leader) if index >= log.offset else UNLIMITED
-
-
-class FileGrowth:
-    """Detects a store file that grows into the reserve although it has free pages.
-
-    LMDB cannot reuse pages that an old reader may need, and a large value needs adjacent pages.
-    """
-
-    def __init__(self, usage: StoreUsage) -> None:
-        self._base = usage
-
-    def is_excessive(self, usage: StoreUsage, limit_bytes: int, reserve_bytes: int) -> bool:
-        """Return True if the file has grown into the reserve since its free pages could last be reused."""
-        base = self._base
-        has_shrunk = (
-            usage.used_bytes <= base.used_bytes - reserve_bytes // 8 or usage.file_bytes < base.file_bytes
-        )
-        is_nearly_empty = usage.used_bytes < reserve_bytes // 8 and not usage.has_old_reader
-        # A snapshot grows the file by a second copy of its shard, whose pages become free afterwards.
-        has_copy = base.inactive_bytes + usage.inactive_bytes > 0 and not usage.has_old_reader
-        if has_shrunk or is_nearly_empty or has_copy or (base.has_old_reader and not usage.has_old_reader):
-            self._base = usage
-            return False
-        self._base = base._replace(
-            used_bytes=max(base.used_bytes, usage.used_bytes), has_old_reader=usage.has_old_reader
-        )
-        return usage.file_bytes > max(limit_bytes + reserve_bytes // 2, base.file_bytes + reserve_bytes // 8)
-
-
-class _PeerHeadroom:
-    """The bytes that a leader may admit before the next report of a peer that is nearly full."""
-
-    def __init__(self, report: SpaceReport) -> None:
-        self.admitted_bytes = 0
-        self._admitted_bytes_max: int = 0 if report.is_full else max(1, report.headroom_bytes // 2)
-        """Only half of the headroom, because other leaders get the same report."""
-        self.lag_bytes_max: int = report.headroom_bytes // 2 + report.allowance_bytes // 4
-        """The size of the entries that the peer may have to take at once. Its report omits them."""
-        self.write_bytes_max: int = 3 * report.headroom_bytes // 4 + report.allowance_bytes
-        """The headroom and a quarter of the reserve, because the allowance is a quarter of both."""
-
-    def has_room(self, size_bytes: int, lag_bytes: int) -> bool:
-        """Return True if the peer can take a write after the entries of `lag_bytes` that it lacks."""
-        return (
-            self.admitted_bytes < self._admitted_bytes_max
-            and lag_bytes <= self.lag_bytes_max
-            and self.admitted_bytes + lag_bytes + size_bytes <= self.write_bytes_max
-        )
 
 
 class Space:
@@ -168,36 +122,23 @@ class Space:
         """See `shard.space_budget.Room` for these two."""
         self.is_restricted = False
         """False if `admit` would accept any write within the headroom, so the proposer can skip it."""
-        self.disk_usage = self._disk.usage()
-        self.capacity = capacity_of(self.disk_usage, self.storage)
-        self._last_capacity = self.capacity
+        self.measured = SpaceMeasurements(storage, disk, store, tables)
         self._measured_at = self._driver.time()
-        self.usage = self._store.usage()
-        self.used_bytes = 0
-        """The store's bytes in use, plus the memtables and the unflushed pending eventual writes.
-
-        Inactive rows do not count. A snapshot yields its space to the other writes (`check_snapshot`), and
-        must not make the node reject the entries of other shards, which would then need snapshots too.
-        """
         self.is_full_of_tombstones = False
         """True if GC must stop waiting for pending writes, because tombstones may be using their room."""
-        self._unflushed_pending_bytes = 0
-        self._unflushed_response_bytes = 0
         self._pinned_log_bytes = 0
         self._sequencing_bytes = 0
         self._step_room_bytes = 0
         """The bytes of eventual writes that may be stored or sequenced before the next tick."""
         self._peer_room_bytes: dict[NodeName, int] = {}
         """The bytes that this node may sequence for each peer before that peer's next report."""
-        self.nearly_full_peers: dict[NodeName, _PeerHeadroom] = {}
+        self.nearly_full_peers: dict[NodeName, PeerHeadroom] = {}
         """The peers whose recent report has a headroom."""
         self.report = SpaceReport()
         """The report that heartbeats carry to the peers."""
         self._peers: dict[NodeName, SpaceReport] = {}
         self._reported_at: dict[NodeName, Seconds] = {}
         self._stuck_since: dict[NodeName, Seconds] = {}
-        self._file_growth = FileGrowth(self.usage)
-        self._has_unusable_pages = False
         self._full_since: Seconds = 0.0
         self._full_until: Seconds = 0.0
         self._growth_room_bytes = 0
@@ -218,40 +159,32 @@ class Space:
 
     def tick(self) -> None:
         """Measure, and update everything that follows from the measurements."""
+        measured = self.measured
         now = self._driver.time()
         if now >= self._measured_at + MEASURE_INTERVAL:
             self._measure(now)
-        limit_bytes = self.capacity.limit_bytes
-        reserve_bytes = self.capacity.reserve_bytes
-        self.usage = self._store.usage()
+        limit_bytes = measured.capacity.limit_bytes
+        reserve_bytes = measured.capacity.reserve_bytes
         replicas = self._driver.replicas.values()
-        self._unflushed_pending_bytes = sum(
-            replica.unflushed_pending_bytes for replica in replicas if replica.pending_writes.size
-        )
-        self._unflushed_response_bytes = sum(replica.machine.clients.unflushed_bytes for replica in replicas)
-        memtable_bytes = sum(table.unflushed_bytes for table in self._tables.values())
-        memtable_bytes += self._unflushed_response_bytes
-        active_bytes = self.usage.used_bytes - self.usage.inactive_bytes
-        self.used_bytes = active_bytes + memtable_bytes + self._unflushed_pending_bytes
+        measured.measure_store(replicas)
         self._pinned_log_bytes = self._log.size_bytes if self.is_log_pinned else 0
         self.headroom_bytes = (
-            limit_bytes - self.used_bytes - self._proposal_bytes.total - self._pinned_log_bytes
+            limit_bytes - measured.used_bytes - self._proposal_bytes.total - self._pinned_log_bytes
         )
-        self._has_unusable_pages = self._file_growth.is_excessive(self.usage, limit_bytes, reserve_bytes)
         hysteresis_bytes = reserve_bytes // 8 if self.is_full else 0
         is_short = self.headroom_bytes <= hysteresis_bytes or now < self._full_until
-        self._set_full(is_short or self._has_unusable_pages or self.has_flush_failed)
+        self._set_full(is_short or measured.has_unusable_pages or self.has_flush_failed)
         if now <= self._full_since + SETTLE_TIME:
-            self._used_when_settled = self.used_bytes
-        self._burst_room_bytes = max(0, self._flush_slack_bytes())
+            self._used_when_settled = measured.used_bytes
+        self._burst_room_bytes = max(0, measured.flush_slack_bytes())
         unapplied_bytes = sum(replica.raft.log.size_bytes_after(replica.applied) for replica in replicas)
         # Writes in flight may exceed the limit by half of the reserve, and their flush must still fit.
         growth_bytes = max(0, min(self._burst_room_bytes, self.headroom_bytes)) + reserve_bytes // 2
-        growth_bytes += unapplied_bytes + self._copied_bytes() + self.usage.inactive_bytes
-        store_bytes = max(self.usage.file_bytes, self.used_bytes + growth_bytes)
-        self._log.allowance_bytes = self.capacity.directory_bytes - store_bytes
-        least_store_bytes = max(self.usage.file_bytes, self.used_bytes + reserve_bytes // 2)
-        self._log.pinned_allowance_bytes = self.capacity.directory_bytes - least_store_bytes
+        growth_bytes += unapplied_bytes + measured.copied_bytes() + measured.usage.inactive_bytes
+        store_bytes = max(measured.usage.file_bytes, measured.used_bytes + growth_bytes)
+        self._log.allowance_bytes = measured.capacity.directory_bytes - store_bytes
+        least_store_bytes = max(measured.usage.file_bytes, measured.used_bytes + reserve_bytes // 2)
+        self._log.pinned_allowance_bytes = measured.capacity.directory_bytes - least_store_bytes
         is_stuck = self._driver.out_of_space or now < self._stuck_until
         for replica in replicas:
             replica.raft.on_disk_full(
@@ -263,16 +196,16 @@ class Space:
         promised_bytes = sum(
             replica.raft.log.size_bytes_after(replica.applied) * _copies(replica) for replica in replicas
         )
-        self._growth_room_bytes = limit_bytes + 3 * reserve_bytes // 8 - self.used_bytes - promised_bytes
+        self._growth_room_bytes = limit_bytes + 3 * reserve_bytes // 8 - measured.used_bytes - promised_bytes
         self._backlog_room_bytes = max(1, self._step_room_bytes - unapplied_bytes)
         room_bytes = min(self.headroom_bytes + reserve_bytes // 4, self._step_room_bytes)
         is_ample = self.headroom_bytes >= AMPLE_RESERVES * reserve_bytes
         self.report = SpaceReport(
             headroom_bytes=0 if is_ample else max(1, self.headroom_bytes - promised_bytes),
-            used_bytes=self.used_bytes,
+            used_bytes=measured.used_bytes,
             is_full=self.is_full or is_stuck,
             is_stuck=is_stuck,
-            allowance_bytes=2 * self._flush_size_bytes_max(),
+            allowance_bytes=2 * measured.flush_size_bytes_max(),
             eventual_room_bytes=0 if is_stuck else max(0, room_bytes),
             has_pending_writes=any(
                 replica.pending_writes.has_own_writes for replica in replicas if replica.pending_writes.size
@@ -286,7 +219,7 @@ class Space:
         Some room remains when admission stops, so that the entries in flight keep their history. Half of the
         room is for the shards with keyspaces, which need far more than the others.
         """
-        room_bytes = max(0, self._flush_slack_bytes() + self._flush_size_bytes_max() // 2)
+        room_bytes = max(0, self.measured.flush_slack_bytes() + self.measured.flush_size_bytes_max() // 2)
         for peer in self._peers.values():
             room_bytes = min(room_bytes, peer.allowance_bytes or room_bytes)
         replicas = self._driver.replicas.values()
@@ -299,9 +232,10 @@ class Space:
 
     def _grant_apply_room(self) -> None:
         """Let entries be applied until the next flush would be too large. The others wait for that flush."""
+        measured = self.measured
         was_exhausted = self.apply_room_bytes <= 0
-        self.page_bytes = self.usage.page_bytes
-        self.apply_room_bytes = self._flush_slack_bytes() + self._flush_size_bytes_max() // 2
+        self.page_bytes = measured.usage.page_bytes
+        self.apply_room_bytes = measured.flush_slack_bytes() + measured.flush_size_bytes_max() // 2
         if self.has_flush_failed:  # Only the entries that delete can make room for the next one.
             self.apply_room_bytes = UNLIMITED
         if was_exhausted and self.apply_room_bytes > 0:
@@ -317,7 +251,7 @@ class Space:
         stuck = [self._peers[name].allowance_bytes for name in voters if self.is_stuck(name)]
         if not stuck and self.majority_has_room(replica):
             return False
-        share_bytes = min([self.capacity.reserve_bytes // 8, *stuck]) // len(self._driver.replicas)
+        share_bytes = min([self.measured.capacity.reserve_bytes // 8, *stuck]) // len(self._driver.replicas)
         return replica.machine.clients.response_bytes > max(share_bytes, FLUSH_SIZE_BYTES_MIN)
 
     def _is_any_node_full(self) -> bool:
@@ -325,15 +259,10 @@ class Space:
 
     def _measure(self, now: Seconds) -> None:
         self._measured_at = now
-        self.disk_usage = self._disk.usage()
-        capacity = capacity_of(self.disk_usage, self.storage)
-        # A file that another thread creates during a measurement can look like lost space, so a loss counts
-        # only when it is seen twice.
-        confirmed = max(capacity, self._last_capacity)
-        if confirmed.size_bytes > self.capacity.size_bytes + self.capacity.reserve_bytes:
+        before = self.measured.capacity
+        self.measured.measure_disk(self.storage)
+        if self.measured.capacity.size_bytes > before.size_bytes + before.reserve_bytes:
             self._stuck_until = 0.0  # What did not fit may fit now. If it does not, the node is stuck again.
-        self.capacity = confirmed
-        self._last_capacity = capacity
         if self._wants_ballast():
             self._disk.restore_ballast()
         replicas = self._driver.replicas.values()
@@ -360,22 +289,22 @@ class Space:
     def _has_mostly_tombstones(self) -> bool:
         if not self._is_any_node_full():
             return False
-        machines = [replica.machine for replica in self._driver.replicas.values()]
-        if sum(machine.rows.tombstones for machine in machines) <= sum(
-            machine.rows.keys for machine in machines
-        ):
+        shards = [replica.machine.rows for replica in self._driver.replicas.values()]
+        if sum(rows.tombstones for rows in shards) <= sum(rows.keys for rows in shards):
             return False
-        return sum(machine.rows.tombstone_bytes() for machine in machines) > self.capacity.reserve_bytes // 32
+        return sum(rows.tombstone_bytes() for rows in shards) > self.measured.capacity.reserve_bytes // 32
 
     def _set_full(self, is_full: bool) -> None:
         if is_full and not self.is_full:
             self._full_since = self._driver.time()
-            self._used_when_settled = self.used_bytes
+            self._used_when_settled = self.measured.used_bytes
             self.is_restricted = True
             logger.error("the store is full", error=self._explain())
         elif self.is_full and not is_full:
             logger.info(
-                "the store has room again", used_bytes=self.used_bytes, limit_bytes=self.capacity.limit_bytes
+                "the store has room again",
+                used_bytes=self.measured.used_bytes,
+                limit_bytes=self.measured.capacity.limit_bytes,
             )
         self.is_full = is_full
 
@@ -395,7 +324,7 @@ class Space:
         # Use only half, because other leaders get the same report, and it omits the entries in flight.
         self._peer_room_bytes[peer] = report.eventual_room_bytes // 2
         if report.headroom_bytes:
-            self.nearly_full_peers[peer] = _PeerHeadroom(report)
+            self.nearly_full_peers[peer] = PeerHeadroom(report)
         else:
             self.nearly_full_peers.pop(peer, None)
 
@@ -447,7 +376,7 @@ class Space:
         """
         replica = self._driver.replicas[shard]
         # A backlog whose end is not in sight must leave room for the short backlogs of other shards.
-        excess_bytes_max = self.capacity.reserve_bytes // (4 if committed <= len(entries) else 8)
+        excess_bytes_max = self.measured.capacity.reserve_bytes // (4 if committed <= len(entries) else 8)
         for count, entry in enumerate(entries):
             size_bytes = len(entry.data) * _copies(replica)
             is_committed = count < committed
@@ -469,7 +398,7 @@ class Space:
                 # A leader stops counting an entry when it is acknowledged, which may be before the next tick.
                 self.report.headroom_bytes = max(1, self.report.headroom_bytes - size_bytes)
             if is_committed:
-                self._backlog_room_bytes -= size_bytes + self.usage.page_bytes
+                self._backlog_room_bytes -= size_bytes + self.measured.usage.page_bytes
         return len(entries)
 
     def _must_take(self, shard: Shard, index: Index, size_bytes: int) -> bool:
@@ -486,7 +415,7 @@ class Space:
         if refused_index != index:
             self._refused[shard] = (index, now)
             return False
-        reserve_bytes = self.capacity.reserve_bytes
+        reserve_bytes = self.measured.capacity.reserve_bytes
         excess_bytes = size_bytes - self._growth_room_bytes
         if excess_bytes > 5 * reserve_bytes // 8 and size_bytes > self.report.allowance_bytes:
             return False  # No flush could store the entry, even after the deletes that one flush can take.
@@ -512,6 +441,7 @@ class Space:
     # ---- pending eventual writes (`shard.space_budget.Room`) -----------------------------------------------
 
     def _step_eventual(self) -> None:
+        measured = self.measured
         self._sequencing_bytes = 0
         for shard, replica in self._driver.replicas.items():
             replica.room = self
@@ -519,8 +449,8 @@ class Space:
                 self._sequencing_bytes += replica.sequencing_bytes * _copies(replica)
                 if replica.pending_writes.has_unproposed:
                     self._driver.wake(shard)  # Its writes may have been waiting for room.
-        can_flush = not (self.has_flush_failed or self._has_unusable_pages)
-        flush_bytes = 2 * self._flush_size_bytes_max() - self._flush_cost_bytes() if can_flush else 0
+        can_flush = not (self.has_flush_failed or measured.has_unusable_pages)
+        flush_bytes = 2 * measured.flush_size_bytes_max() - measured.flush_cost_bytes() if can_flush else 0
         # A write is logged twice: when it becomes pending, and in its entry. A WAL that is full of
         # uncommitted entries cannot be truncated.
         log_bytes = (self._log.room_bytes - self.storage.segment_size_bytes // 2) // 4
@@ -537,7 +467,8 @@ class Space:
         room_bytes = self.headroom_bytes
         if self.is_restricted and replica.is_leader and not replica.pending_writes.has_unproposed:
             room_bytes = max(
-                room_bytes, min(room_bytes + self.capacity.reserve_bytes // 8, self.bytes_to_sequence(shard))
+                room_bytes,
+                min(room_bytes + self.measured.capacity.reserve_bytes // 8, self.bytes_to_sequence(shard)),
             )
         return min(room_bytes, self._step_room_bytes)
 
@@ -585,37 +516,43 @@ class Space:
             Unavailable: This node is full, but another replica can take the write or the leadership.
             Overloaded: The write must wait for a flush.
         """
-        if growth is Growth.ESSENTIAL:
-            return
-        if growth is Growth.ADDS:
-            if not self.is_full and size_bytes > self.headroom_bytes:
-                self._on_too_large()
-            if self.is_full:
-                if self.majority_has_room(replica):
-                    raise Unavailable(
-                        f"{self._me} is full, but the other replicas of shard {replica.shard} are not; "
-                        "try again"
-                    )
-                raise NoSpace(
-                    self._explain(), used_bytes=self.used_bytes, limit_bytes=self.capacity.limit_bytes
-                )
-            if not self.majority_has_room(replica):
-                full = ", ".join(name for name in sorted(replica.raft.voters) if not self.has_room(name))
-                raise NoSpace(
-                    f"shard {replica.shard}: no majority of its replicas has room (full: {full}). "
-                    f"{STILL_WORKS}. "
-                    "Delete keys, or give those nodes more space; kvctl status shows their limits",
-                    shard=replica.shard,
-                )
-        elif growth is Growth.RESIDUE and self.is_full:
-            residue_bytes = self.used_bytes - self._used_when_settled
-            if residue_bytes > max(self.capacity.reserve_bytes // 2, FLUSH_SIZE_BYTES_MIN):
-                raise NoSpace(
-                    f"{self._me} is full and has used half of its reserve: "
-                    "it only accepts deletes of existing keys"
-                )
-        if self.is_flush_behind():
-            raise self._flush_error()
+        measured = self.measured
+        if growth is Growth.ADDS and not self.is_full and size_bytes > self.headroom_bytes:
+            self._on_too_large()
+        admission = admission_of(
+            growth,
+            is_full=self.is_full,
+            majority_has_room=self.majority_has_room(replica),
+            residue_bytes=measured.used_bytes - self._used_when_settled,
+            reserve_bytes=measured.capacity.reserve_bytes,
+            is_flush_behind=self.is_flush_behind(),
+        )
+        if admission is not Admission.ACCEPT:
+            raise self._error_for(admission, replica)
+
+    def _error_for(self, admission: Admission, replica: Replica) -> KvnodeError:
+        measured = self.measured
+        if admission is Admission.TRY_ELSEWHERE:
+            return Unavailable(
+                f"{self._me} is full, but the other replicas of shard {replica.shard} are not; try again"
+            )
+        if admission is Admission.NODE_FULL:
+            return NoSpace(
+                self._explain(), used_bytes=measured.used_bytes, limit_bytes=measured.capacity.limit_bytes
+            )
+        if admission is Admission.MAJORITY_FULL:
+            full = ", ".join(name for name in sorted(replica.raft.voters) if not self.has_room(name))
+            return NoSpace(
+                f"shard {replica.shard}: no majority of its replicas has room (full: {full}). {STILL_WORKS}. "
+                "Delete keys, or give those nodes more space; kvctl status shows their limits",
+                shard=replica.shard,
+            )
+        if admission is Admission.RESERVE_USED:
+            return NoSpace(
+                f"{self._me} is full and has used half of its reserve: "
+                "it only accepts deletes of existing keys"
+            )
+        return self._flush_error()
 
     def admit_for_peers(self, replica: Replica, size_bytes: int) -> None:
         """Count an entry that adds `size_bytes` against the headroom of the voters that are nearly full.
@@ -732,7 +669,8 @@ class Space:
 
     def needs_gc_for(self, size_bytes: int) -> bool:
         """Return True, and hasten garbage collection, if a shard's tombstones take too much space."""
-        if size_bytes * len(self._tables) <= max(0, self.headroom_bytes) + self.capacity.reserve_bytes // 4:
+        room_bytes = max(0, self.headroom_bytes) + self.measured.capacity.reserve_bytes // 4
+        if size_bytes * len(self._tables) <= room_bytes:
             return False
         self._wants_gc_until = self._driver.time() + SETTLE_TIME
         return True
@@ -743,38 +681,13 @@ class Space:
         return self._driver.time() < self._wants_gc_until
 
     def _explain(self) -> str:
-        capacity = self.capacity
-        message = (
-            f"{self._me} is full: its store uses {mib(self.used_bytes)}, and {capacity.bound} limits it to "
+        return explain_full(
+            self._me,
+            self.measured,
+            self.storage,
+            has_flush_failed=self.has_flush_failed,
+            pinned_log_bytes=self._pinned_log_bytes,
         )
-        message += mib(capacity.limit_bytes)
-        advice = (
-            "enlarge the file system" if capacity.bound == "the file system" else f"raise {capacity.bound}"
-        )
-        if capacity.is_too_small:
-            return (
-                f"{message}, because the WAL takes twice storage.segment_size_bytes "
-                f"({mib(self.storage.segment_size_bytes)}) and the ballast takes storage.ballast_size_bytes "
-                f"({mib(self.storage.ballast_size_bytes)}). Lower those settings, or {advice}"
-            )
-        if self._has_unusable_pages and self.used_bytes < capacity.limit_bytes:
-            message += (
-                f", but its file has grown to {mib(self.usage.file_bytes)} "
-                "because its free pages cannot be reused"
-            )
-            advice = f"end running backups, run kvctl node compact, or {advice}"
-        elif self.has_flush_failed:
-            message += ", but its last flush did not fit"
-        elif self._pinned_log_bytes:
-            message += (
-                f", but its WAL takes another {mib(self._pinned_log_bytes)} until all its shards commit again"
-            )
-        return f"{message}. {STILL_WORKS}. Delete keys, or {advice}"
-
-    @property
-    def step_bytes_max(self) -> int:
-        """The size of the rows that one transaction has room to stage or sweep."""
-        return max(self._flush_size_bytes_max() // 4, FLUSH_SIZE_BYTES_MIN)
 
     def check_snapshot(self, replica: Replica, sender: NodeName, size_bytes: int, file_bytes: int) -> None:
         """Raise `OutOfSpace` unless there is room for `size_bytes` more of a snapshot.
@@ -783,20 +696,21 @@ class Space:
         store's file, which had `file_bytes` when the snapshot began, does not shrink by itself. This check
         must therefore stop a snapshot before it takes the space of the WAL (invariant 31).
         """
+        measured = self.measured
         usage = self._store.usage()
-        unflushed_bytes = self.used_bytes - (self.usage.used_bytes - self.usage.inactive_bytes)
+        unflushed_bytes = measured.used_bytes - (measured.usage.used_bytes - measured.usage.inactive_bytes)
         used_bytes = usage.used_bytes + unflushed_bytes
         size_bytes_max = self._snapshot_bytes_max()
         if self._will_fit(replica, sender):
-            margin_bytes = self.capacity.reserve_bytes // 8
+            margin_bytes = measured.capacity.reserve_bytes // 8
             if usage.inactive_bytes + size_bytes <= max(margin_bytes, FLUSH_SIZE_BYTES_MIN):
                 return  # A small snapshot is the only way to empty a node that is beyond its capacity.
             used_bytes = usage.used_bytes
             # A quota must not keep a node from catching up whose data will be within that quota.
-            capacity = capacity_of(self.disk_usage._replace(quota_bytes=0), self.storage)
+            capacity = capacity_of(measured.disk_usage._replace(quota_bytes=0), self.storage)
             size_bytes_max = capacity.size_bytes - margin_bytes
         # A file that grows has no free pages, or they are too scattered, or a backup still needs them.
-        if usage.file_bytes > file_bytes + self.capacity.reserve_bytes // 32:
+        if usage.file_bytes > file_bytes + measured.capacity.reserve_bytes // 32:
             used_bytes = max(used_bytes, usage.file_bytes)
         if used_bytes + size_bytes > size_bytes_max:
             raise OutOfSpace(
@@ -807,12 +721,12 @@ class Space:
     def snapshot_room_bytes(self, sender: NodeName) -> int:
         """Return a size that rises if this node gets more room, or if the sender's data shrinks."""
         sender_bytes = self._peers[sender].used_bytes if sender in self._peers else 0
-        return self.capacity.size_bytes - self.used_bytes - sender_bytes
+        return self.measured.capacity.size_bytes - self.measured.used_bytes - sender_bytes
 
     @property
     def wants_inactive_bytes(self) -> bool:
         """True if the inactive rows take space of the reserve."""
-        return self.usage.inactive_bytes > max(0, self.headroom_bytes)
+        return self.measured.usage.inactive_bytes > max(0, self.headroom_bytes)
 
     @property
     def is_short_for_snapshots(self) -> bool:
@@ -820,7 +734,7 @@ class Space:
         return self.is_full or self._driver.time() < self._stuck_until
 
     def _snapshot_bytes_max(self) -> int:
-        return self.capacity.size_bytes - self.capacity.reserve_bytes // 2
+        return self.measured.capacity.size_bytes - self.measured.capacity.reserve_bytes // 2
 
     def _will_fit(self, replica: Replica, sender: NodeName) -> bool:
         """Return True if a snapshot replaces rows, whose size is unknown, and all its sender's data fits."""
@@ -843,48 +757,24 @@ class Space:
         self.has_flush_failed = True
         self._set_full(True)
 
-    def _flush_cost_bytes(self) -> int:
-        """Estimate the free space that a flush needs. LMDB copies each page it changes, even to delete."""
-        size_bytes = self._unflushed_pending_bytes + self._unflushed_response_bytes
-        for table in self._tables.values():
-            size_bytes += table.size_bytes
-        return size_bytes + self._copied_bytes()
-
-    def _copied_bytes(self) -> int:
-        rows = 0
-        for table in self._tables.values():
-            rows += len(table)
-        return min(self.usage.used_bytes, self.usage.page_bytes * rows)
-
-    def _flush_size_bytes_max(self) -> int:
-        room_bytes = max(self.capacity.size_bytes - self.usage.used_bytes, self.capacity.reserve_bytes)
-        # Freed pages become reusable only two commits later, and the WAL may occupy half of the reserve.
-        return max(room_bytes // 8, FLUSH_SIZE_BYTES_MIN)
-
-    def rows_per_shard_max(self, count: int) -> int:
-        """Return `count`, or less if a flush could not copy a page for that many rows in every shard."""
-        row_bytes = self.usage.page_bytes * len(self._tables)
-        return min(count, max(1, self._flush_size_bytes_max() // row_bytes)) if row_bytes else count
-
     def wants_flush(self, logged_bytes: int) -> bool:
         """Return True if a flush should start early. `logged_bytes` is the WAL's growth since the last."""
         if logged_bytes > 0 and self._log.needs_truncation:
             return True
-        return max(self._flush_cost_bytes(), logged_bytes) > self._flush_size_bytes_max()
+        return max(self.measured.flush_cost_bytes(), logged_bytes) > self.measured.flush_size_bytes_max()
 
     def is_flush_behind(self) -> bool:
         """Return True if more writes could make the next flush too large for the space that is left."""
-        return not self.has_flush_failed and min(self._burst_room_bytes, self._flush_slack_bytes()) < 0
-
-    def _flush_slack_bytes(self) -> int:
-        return 3 * self._flush_size_bytes_max() - self._flush_cost_bytes()
+        return (
+            not self.has_flush_failed and min(self._burst_room_bytes, self.measured.flush_slack_bytes()) < 0
+        )
 
     def _wants_ballast(self) -> bool:
         """Return True if the ballast is released and can be restored without starving the WAL or a flush."""
-        usage = self.disk_usage
+        usage = self.measured.disk_usage
         is_needed = (
             self.report.is_stuck or self.has_flush_failed or self.is_compacting or self._log.needs_truncation
         )
         if is_needed or BALLAST_NAME in usage.sizes or not self.storage.ballast_size_bytes:
             return False
-        return usage.free_bytes > self.storage.ballast_size_bytes + self.capacity.reserve_bytes // 2
+        return usage.free_bytes > self.storage.ballast_size_bytes + self.measured.capacity.reserve_bytes // 2

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from kvapi.v1 import kv_pb2
+from kvnode.codec.messages import SessionPosition
 from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.errors import Compacted, Unavailable
 from kvnode.protocol.two_phase_commit.locks import Interval
@@ -48,45 +49,18 @@ class WatcherOpener:
         """
         replica = group.replica
         watch_filter = Filter.of(request)
-        now = self.driver.loop.time()
         self.check_generation(request.session if request.consistency == SESSION else b"")
         resume = session.decode(request.resume)
         # Another generation may have had other shards, so any of its positions concerns this shard.
         is_other_generation = session.is_of_other_generation(resume, self.shard_map)
-        candidates = [
-            position
-            for position in resume.positions
-            if position.shard == replica.shard and not is_other_generation
-        ]
-        token = max(
-            reversed(candidates), key=lambda position: (position.history, position_of(position)), default=None
-        )
+        token = None if is_other_generation else _latest_position(resume.positions, replica.shard)
         session_position = (
             session.position(session.decode(request.session), replica.shard)
             if request.consistency == SESSION
             else None
         )
+        await self._wait_for_start(group, request, watch_filter, token, session_position, context)
         start = token or session_position
-        index = start.revision if start else 0
-        is_linearizable = request.consistency == STRONG and (
-            token is None or token.history != replica.machine.generation
-        )
-        if is_linearizable or replica.applied < index or group.staleness(now) > staleness_max(request):
-            index = await self.router.read_index(replica, context)
-            group.fresh_at = max(group.fresh_at, now)
-        watched = Interval(watch_filter.start, watch_filter.end)
-        if token is not None:
-            # Another replica has resolved these transactions, and the watch has received their events.
-            voted = index if is_linearizable else min(token.voted, token.revision)
-            await self.locks.until_readable(replica, watched, voted, context)
-        else:
-            if request.consistency == BOUNDED and request.snapshot:
-                index = replica.applied
-            # An acknowledged transaction may so far be only prepared on this shard, so wait for its locks.
-            await self.locks.until_readable(replica, watched, index, context)
-            if session_position is not None:
-                session.check_history(replica, session_position)
-                session_position.voted = 0  # It may stem from a watch of other keys.
         # A position beyond the leader's commit index is also from another generation, for example after an
         # old backup was restored. The replica will never reach it.
         is_foreign = is_other_generation or (
@@ -111,3 +85,45 @@ class WatcherOpener:
             watcher.close()
             raise
         return watcher
+
+    async def _wait_for_start(
+        self,
+        group: WatcherGroup,
+        request: kv_pb2.WatchRequest,
+        watch_filter: Filter,
+        token: SessionPosition | None,
+        session_position: SessionPosition | None,
+        context: RequestContext,
+    ) -> None:
+        """Wait until the replica has the changes that the watch must not miss, and their locks are free."""
+        replica = group.replica
+        now = self.driver.loop.time()
+        start = token or session_position
+        index = start.revision if start else 0
+        is_linearizable = request.consistency == STRONG and (
+            token is None or token.history != replica.machine.generation
+        )
+        if is_linearizable or replica.applied < index or group.staleness(now) > staleness_max(request):
+            index = await self.router.read_index(replica, context)
+            group.fresh_at = max(group.fresh_at, now)
+        watched = Interval(watch_filter.start, watch_filter.end)
+        if token is not None:
+            # Another replica has resolved these transactions, and the watch has received their events.
+            voted = index if is_linearizable else min(token.voted, token.revision)
+            await self.locks.until_readable(replica, watched, voted, context)
+        else:
+            if request.consistency == BOUNDED and request.snapshot:
+                index = replica.applied
+            # An acknowledged transaction may so far be only prepared on this shard, so wait for its locks.
+            await self.locks.until_readable(replica, watched, index, context)
+            if session_position is not None:
+                session.check_history(replica, session_position)
+                session_position.voted = 0  # It may stem from a watch of other keys.
+
+
+def _latest_position(positions: Sequence[SessionPosition], shard: Shard) -> SessionPosition | None:
+    """Return a token's latest position in the shard, or None if it has none."""
+    candidates = [position for position in positions if position.shard == shard]
+    return max(
+        reversed(candidates), key=lambda position: (position.history, position_of(position)), default=None
+    )

@@ -135,7 +135,9 @@ def eventual_writes(log: Recorder) -> None:
     log.do("behind a lock", sequence={"writes": [eventual(8), eventual(9, value=b"later")]})
     log.do(resolve={"transaction": _id(1), "commit": True, "succeeded": True, "committed_at": NOW})
     count = rules.SUPERSEDED_WRITES_PER_SHARD_MAX + 1
-    log.do("of too many superseded writes", sequence={"writes": [eventual(10 + n, base=0) for n in range(count)]})
+    log.do(
+        "of too many superseded writes", sequence={"writes": [eventual(10 + n, base=0) for n in range(count)]}
+    )
     log.do(retire={"node": "b", "incarnation": 1})
     log.do("from a retired origin", sequence={"writes": [eventual(10 + count)]})
 
@@ -148,7 +150,7 @@ def expiry(log: Recorder) -> None:
     log.do("with an unknown lease", put={"key": b"x", "lease": lease + (1 << 20)})
     new_lease = {"then": [{"put": {"key": b"lock/", "sequential": True, "new_lease": {"ttl_ms": 9_000}}}]}
     log.do("with a new lease", transact={"part": new_lease}, request=request(_session(1), 1))
-    expires = log.machine.version(b"expiring").expires
+    expires = log.machine.rows.version(b"expiring").expires
     for number, age_ms in enumerate((expires + rules.OVERDUE_MS - 1, expires + rules.OVERDUE_MS), 1):
         log.do("as time passes", term_start={}, age_ms=age_ms)
         log.prepare(number, get(b"expiring"), what="of an expired key")
@@ -165,7 +167,9 @@ def transactions(log: Recorder) -> None:
     _fill(log, _keys(rules.RANGE_LIMIT_DEFAULT + 1))
     increment = kv_pb2.BatchOperation(increment={"key": b"count", "by": 2})
     compares = [kv_pb2.Compare(key=b"k00000", value=b"v"), kv_pb2.Compare(key=b"none", exists=False)]
-    log.do(transact={"part": part(put(), get(), ranged(b"k"), delete(b"k00000"), increment, compare=compares)})
+    log.do(
+        transact={"part": part(put(), get(), ranged(b"k"), delete(b"k00000"), increment, compare=compares)}
+    )
     log.do("that fails its comparison", transact={"part": part(put(), compare=compares, otherwise=[get()])})
     log.prepare(1, put(b"a"), get(b"b"), ranged(b"c"), request=request(_session(1), 1))
     log.prepare(2, put(b"a"), what="of a locked key")
@@ -302,7 +306,9 @@ def keyspace_limits(log: Recorder) -> None:
     log.finish_deletion()
     log.etcd(put={"key": b"large", "value": bytes(MIB - KIB)})
     for count in (3, 4, 10):
-        log.etcd(f"that returns {count} MiB", txn={"success": [put_op(b"a")] + [range_op(key=b"large")] * count})
+        log.etcd(
+            f"that returns {count} MiB", txn={"success": [put_op(b"a")] + [range_op(key=b"large")] * count}
+        )
     log.do(keyspace_collect={"keyspace": NAME, "limit": 100_000, "is_urgent": True})
 
 
@@ -312,7 +318,10 @@ def migration(log: Recorder) -> None:
 
     log.etcd(create={"following": True})
     log.etcd(lease_grant={"ID": 7, "TTL": 60}, importing=True)
-    log.etcd("of the keys", copy={"keys": [version(b"a", 9, value=b"1", lease=7), version(b"b", 8)], "revision": 10})
+    log.etcd(
+        "of the keys",
+        copy={"keys": [version(b"a", 9, value=b"1", lease=7), version(b"b", 8)], "revision": 10},
+    )
     events = [{"kv": version(b"a", 11, value=b"2")}, {"type": 1, "kv": version(b"b", 11)}]
     log.etcd("of events", copy={"events": events, "revision": 11})
     log.etcd("with a gap", copy={"events": [{"kv": version(b"a", 13)}], "revision": 13})

@@ -7,7 +7,7 @@ reads of the same keys must be monotonic and must never return a rejected or sup
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, ClassVar
 
 import grpc
@@ -221,6 +221,25 @@ def _as_read(op: Op, shards: int) -> Operation:
     )  # fmt: skip
 
 
+def _check_read(read: Op, write: Op | None, status: Op | None, fail: Callable[..., None]) -> None:
+    """Check a read against the put of its value and that put's last status."""
+    tentative = read.more.get("tentative", False)
+    if tentative and (read.op == "get" or read.final):
+        fail("strong and final reads are never tentative", read)
+    if write is None or write.invoked > (read.answered or 0):
+        fail("a read returns a value that was written", read)
+    elif write.outcome is Outcome.FAILED:
+        fail("a definitely failed write took effect", write, read)
+    elif status is not None and status.more["state"] == str(WriteState.SUPERSEDED):
+        fail("a superseded write has no effect", status, read)
+    elif (
+        status is not None
+        and status.more["state"] == str(WriteState.APPLIED)
+        and status.revision != read.revision
+    ):
+        fail("a write is read at the revision that its status reports", status, read)
+
+
 def _check_key(key: str, ops: list[Op]) -> list[Failure]:
     failures = []
     puts = {op.value: op for op in ops if op.op == "put"}
@@ -250,25 +269,8 @@ def _check_key(key: str, ops: list[Op]) -> list[Failure]:
                     f"both applied at revision {status.revision}",
                 )
     for read in ops:
-        if read.op not in ("get", "look") or read.outcome is not Outcome.OK or not read.found:
-            continue
-        write = puts.get(read.value)
-        status = statuses.get(read.value)
-        tentative = read.more.get("tentative", False)
-        if tentative and (read.op == "get" or read.final):
-            fail("strong and final reads are never tentative", read)
-        if write is None or write.invoked > (read.answered or 0):
-            fail("a read returns a value that was written", read)
-        elif write.outcome is Outcome.FAILED:
-            fail("a definitely failed write took effect", write, read)
-        elif status is not None and status.more["state"] == str(WriteState.SUPERSEDED):
-            fail("a superseded write has no effect", status, read)
-        elif (
-            status is not None
-            and status.more["state"] == str(WriteState.APPLIED)
-            and status.revision != read.revision
-        ):
-            fail("a write is read at the revision that its status reports", status, read)
+        if read.op in ("get", "look") and read.outcome is Outcome.OK and read.found:
+            _check_read(read, puts.get(read.value), statuses.get(read.value), fail)
     last = [op for op in ops if op.final and op.op in ("get", "look") and op.outcome is Outcome.OK]
     for item in last:
         if (item.value, item.revision) != (last[0].value, last[0].revision):

@@ -324,16 +324,7 @@ class Simulation:
         await world.sleep(self.rng.uniform(0.0, 3.0))
         if self._keyspace is not None and self._successor is None:
             await self._keyspace.create()
-        self.workload.start()
-        self.transactions.start()
-        self.sdk.start()
-        self.sums.start()
-        self.watchers.start()
-        self.holders.start()
-        for workload in self._background:
-            workload.start()
-        if self._successor is not None:
-            self._successor.start()
+        self._start_clients()
         if self.scenario == "upgrade":
             self.upgrades.start()
         faults = self.loop.create_task(self.faults.run(), name="faults")
@@ -380,6 +371,18 @@ class Simulation:
             last = await self.transactions.last_states()
             self._check_end()
             self._report(self.transactions.check(last))
+
+    def _start_clients(self) -> None:
+        self.workload.start()
+        self.transactions.start()
+        self.sdk.start()
+        self.sums.start()
+        self.watchers.start()
+        self.holders.start()
+        for workload in self._background:
+            workload.start()
+        if self._successor is not None:
+            self._successor.start()
 
     async def _stop_clients(self) -> None:
         stops = [

@@ -103,57 +103,62 @@ def atomic_register_history(
     return history
 
 
+def respects_real_time(order: tuple[Operation, ...]) -> bool:
+    for index, first in enumerate(order):
+        if any(
+            o.answered is not None and not o.is_open and o.answered < first.invoked
+            for o in order[index + 1 :]
+        ):
+            return False
+    return True
+
+
+def explains(order: tuple[Operation, ...]) -> bool:
+    value: bytes | None = None
+    present: object = 0
+    bound: dict[int, int] = {}
+    floor = 0
+
+    def sees(revision: int) -> bool:
+        nonlocal present, floor
+        if isinstance(present, tuple):
+            if revision <= floor:
+                return False
+            present = floor = revision
+            bound[revision] = revision
+        return present == revision
+
+    for o in order:
+        if o.kind is Kind.GET:
+            if o.value != value or (value is not None and o.revision and not sees(o.revision)):
+                return False
+            continue
+        if o.outcome is Outcome.COMPARE_FAILED:
+            if o.revision is None:
+                if present == o.expected:
+                    return False
+            elif not sees(o.revision) or o.revision == o.expected:
+                return False
+            continue
+        if o.expected is not None and not sees(o.expected):
+            return False
+        if o.kind is Kind.DELETE and o.found is not None and o.found != (value is not None):
+            return False
+        if o.revision and o.revision <= floor:
+            return False
+        floor = max(floor, o.revision or 0)
+        value = o.value
+        present = (o.revision or ("any", o.id)) if o.kind is Kind.PUT else 0
+    return True
+
+
 def is_linearizable_by_brute_force(operations: list[Operation]) -> bool:
     """Decide linearizability by trying every order of every subset of the unknown operations."""
     certain = [o for o in operations if not o.is_open and o.outcome is not Outcome.FAILED]
     maybe = [o for o in operations if o.is_open and o.kind is not Kind.GET]
 
-    def explains(order: tuple[Operation, ...]) -> bool:
-        for index, first in enumerate(order):
-            if any(
-                o.answered is not None and not o.is_open and o.answered < first.invoked
-                for o in order[index + 1 :]
-            ):
-                return False
-        value: bytes | None = None
-        present: object = 0
-        bound: dict[int, int] = {}
-        floor = 0
-
-        def sees(revision: int) -> bool:
-            nonlocal present, floor
-            if isinstance(present, tuple):
-                if revision <= floor:
-                    return False
-                present = floor = revision
-                bound[revision] = revision
-            return present == revision
-
-        for o in order:
-            if o.kind is Kind.GET:
-                if o.value != value or (value is not None and o.revision and not sees(o.revision)):
-                    return False
-                continue
-            if o.outcome is Outcome.COMPARE_FAILED:
-                if o.revision is None:
-                    if present == o.expected:
-                        return False
-                elif not sees(o.revision) or o.revision == o.expected:
-                    return False
-                continue
-            if o.expected is not None and not sees(o.expected):
-                return False
-            if o.kind is Kind.DELETE and o.found is not None and o.found != (value is not None):
-                return False
-            if o.revision and o.revision <= floor:
-                return False
-            floor = max(floor, o.revision or 0)
-            value = o.value
-            present = (o.revision or ("any", o.id)) if o.kind is Kind.PUT else 0
-        return True
-
     return any(
-        explains(order)
+        respects_real_time(order) and explains(order)
         for count in range(len(maybe) + 1)
         for chosen in itertools.combinations(maybe, count)
         for order in itertools.permutations(certain + list(chosen))

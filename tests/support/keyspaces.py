@@ -73,7 +73,9 @@ class KeyspaceMachine(Machine):
     def step(self, room_bytes: int = 0) -> None:
         """Apply the next step of a deletion. `room_bytes` limits its space unless it is 0."""
         step = replication_pb2.KeyspaceStepCommand(keyspace=NAME)
-        self.do(Command(keyspace_step=step, space_allowance=room_bytes and self.rows.space.total + room_bytes))
+        self.do(
+            Command(keyspace_step=step, space_allowance=room_bytes and self.rows.space.total + room_bytes)
+        )
 
     def finish_deletion(self) -> None:
         """Apply all steps of the unfinished deletion, if there is one."""

@@ -138,46 +138,27 @@ class Executor:
                     self.request_ids.begin(call)
             pending = calls
             attempt = 1
-            while pending:
+            while True:
                 started = time.monotonic()
-                if span is not None:
-                    span.start_attempt(attempt, None if is_batch else self._router.shard_for(calls[0]))
-                for call in pending:
-                    self._route(call, attempt, started)
-                if fails_fast and self._router.are_all_unreachable(started):
-                    for call in pending:
-                        self._fail_unsent(call)
+                self._start_attempt(pending, attempt, started, is_batch)
+                if fails_fast and self._fail_if_unreachable(pending, started):
                     return
                 outcomes: Sequence[Any | KvError]
                 if is_batch:
                     outcomes = _send_together(pending, pool)
-                    if span is not None:
-                        span.end_stage()
                 else:
                     try:
-                        outcomes = (pool.get(call.node).run(call),)
+                        outcomes = (pool.get(pending[0].node).run(pending[0]),)
                     except KvError as error:
                         outcomes = (error,)
                         error.attempts = attempt
                         if span is not None:
                             span.end_stage(error)
-                retried = []
-                backoff = 0.0
-                cause = None
-                for index, call in enumerate(pending):
-                    outcome = outcomes[index]
-                    if not isinstance(outcome, KvError):
-                        self._on_response(call, outcome, started, pool)
-                    elif (wanted := self._on_failure(call, outcome, started, permit, pool)) is not None:
-                        retried.append(call)
-                        if wanted > backoff:
-                            backoff = wanted
-                            cause = outcome
-                if cause is not None:
-                    if span is not None:
-                        span.start_backoff(cause)
-                    _backend.sleep(backoff)
-                pending = retried
+                backoffs = self._on_outcomes(pending, outcomes, started, permit, pool)
+                if not backoffs:
+                    return
+                _back_off(backoffs)
+                pending = list(backoffs)
                 attempt += 1
         except BaseException:
             if _backend.IS_INTERRUPTIBLE:
@@ -188,15 +169,28 @@ class Executor:
                 if call.executes_once:
                     self.request_ids.end(call)
 
-    def _route(self, call: Call, attempt: int, now: float) -> None:
-        """Set the node and the deadline of the next attempt, and probe the failed nodes that are due."""
-        previous = call.last_error
-        avoid = None if previous is None or previous.reason in _retry.SAME_NODE else call.node
-        call.attempts = attempt
-        call.node = self._router.node_for(call, now, avoid)
-        self.topology.probe_due(now)
-        share = _retry.attempt_share(attempt, is_repeatable=call.is_repeatable, size_bytes=call.size_bytes)
-        call.attempt_deadline = now + (call.deadline - now) * share
+    def _start_attempt(self, calls: Sequence[Call], attempt: int, now: float, is_batch: bool) -> None:
+        """Set the node and the deadline of each call's attempt, and probe the failed nodes that are due."""
+        if (span := calls[0].span) is not None:
+            span.start_attempt(attempt, None if is_batch else self._router.shard_for(calls[0]))
+        for call in calls:
+            previous = call.last_error
+            avoid = None if previous is None or previous.reason in _retry.SAME_NODE else call.node
+            call.attempts = attempt
+            call.node = self._router.node_for(call, now, avoid)
+            self.topology.probe_due(now)
+            share = _retry.attempt_share(
+                attempt, is_repeatable=call.is_repeatable, size_bytes=call.size_bytes
+            )
+            call.attempt_deadline = now + (call.deadline - now) * share
+
+    def _fail_if_unreachable(self, calls: Sequence[Call], now: float) -> bool:
+        """Fail the calls and return True if all nodes are unreachable."""
+        if not self._router.are_all_unreachable(now):
+            return False
+        for call in calls:
+            self._fail_unsent(call)
+        return True
 
     def _fail_unsent(self, call: Call) -> None:
         """Set the final error of an operation for which no node is reachable."""
@@ -209,6 +203,24 @@ class Executor:
         error.attempts = max(1, call.attempts - 1)
         call.result = _retry.final_error(error, None, in_doubt=call.in_doubt)
         self.counters.count(call, call.result)
+
+    def _on_outcomes(
+        self,
+        calls: Sequence[Call],
+        outcomes: Sequence[Any | KvError],
+        started: float,
+        permit: Permit | None,
+        pool: ConnectionPool,
+    ) -> dict[Call, float]:
+        """Handle the outcomes of one attempt. Return the calls to retry, with their backoffs in seconds."""
+        backoffs = {}
+        for index, call in enumerate(calls):
+            outcome = outcomes[index]
+            if not isinstance(outcome, KvError):
+                self._on_response(call, outcome, started, pool)
+            elif (backoff := self._on_failure(call, outcome, started, permit, pool)) is not None:
+                backoffs[call] = backoff
+        return backoffs
 
     def _on_response(self, call: Call, response: Any, started: float, pool: ConnectionPool) -> None:
         # The latency of an open transaction reflects contention for its keys, not the load of the node.
@@ -286,6 +298,15 @@ class Executor:
             span.end(max(call.attempts for call in calls), error)
 
 
+def _back_off(backoffs: dict[Call, float]) -> None:
+    """Wait for the longest backoff of the calls that are retried together."""
+    call = max(backoffs, key=backoffs.__getitem__)
+    if backoffs[call] > 0:
+        if call.span is not None and call.last_error is not None:
+            call.span.start_backoff(call.last_error)
+        _backend.sleep(backoffs[call])
+
+
 def _send_together(calls: Sequence[Call], pool: ConnectionPool) -> list[Any | KvError]:
     """Make one attempt of each call: to all nodes concurrently, and in as few RPCs per node as possible."""
     by_node: dict[str, list[Call]] = {}
@@ -310,4 +331,6 @@ def _send_together(calls: Sequence[Call], pool: ConnectionPool) -> list[Any | Kv
         for connection, queued in started:
             connection.abandon(queued)
         raise
+    if (span := calls[0].span) is not None:
+        span.end_stage()
     return [outcomes[call] for call in calls]

@@ -256,7 +256,7 @@ class Connection(Generic[AnyStream]):
         began = now if self._frame_began is None else self._frame_began
         return now - min(began, self._block_began if self._block is not None else now)
 
-    def _frames(self, data: bytes, position: int) -> None:
+    def _frames(self, data: bytes, position: int) -> None:  # noqa: C901 - One loop parses all frames.
         end = len(data)
         streams = self.streams
         blocks = self._decoder.blocks

@@ -64,6 +64,21 @@ class _Queue:
         return bisect_right(self.writes, sequence, key=_SEQUENCE)
 
 
+def _fill(
+    batch: replication_pb2.EventualBatch, queue: _Queue, after: int, writes_max: int, size_bytes_max: int
+) -> int:
+    """Add the durable writes after a sequence number to the batch, up to the limits. Return their size."""
+    first = queue.offset_after(after)
+    size_bytes = 0
+    for at in range(first, min(queue.offset_after(queue.durable), first + writes_max)):
+        write = queue.writes[at].write
+        batch.writes.add().MergeFromString(write.encode())
+        size_bytes += write.size_bytes
+        if size_bytes >= size_bytes_max:
+            break
+    return size_bytes
+
+
 class PendingWrites:
     """All pending writes of one replica, indexed by origin and by key."""
 
@@ -334,32 +349,27 @@ class PendingWrites:
                 continue
             relayed = origin.node != self.me.node
             first = queue.writes[0]
-            wait = self.handoff_after
-            if not relayed and (leader in ("", peer) or self.ack_wanted > (known or 0)):
-                wait = 0.0
-            elif (
-                not relayed
-                and leader != self.me.node
-                and self._peer_holds.get((leader, origin), 0) < first.sequence
-            ):
-                wait /= 10
+            wait = self.handoff_after if relayed else self._own_delay(peer, leader, origin, first.sequence)
             if now < first.since + wait:
                 continue
             if known is not None and known >= queue.durable:
                 continue
             batch = self._empty_batch(origin, first.sequence - 1)
             if known is not None or not relayed:
-                for at in range(queue.offset_after(known or 0), queue.offset_after(queue.durable)):
-                    write = queue.writes[at].write
-                    batch.writes.add().MergeFromString(write.encode())
-                    writes_max -= 1
-                    size_bytes_max -= write.size_bytes
-                    if writes_max <= 0 or size_bytes_max <= 0:
-                        break
+                size_bytes_max -= _fill(batch, queue, known or 0, writes_max, size_bytes_max)
+                writes_max -= len(batch.writes)
                 if not batch.writes:
                     continue
             batches.append(batch)
         return batches
+
+    def _own_delay(self, peer: NodeName, leader: NodeName, origin: Origin, sequence: int) -> Seconds:
+        """Return the time for which this node's own write waits before it is sent to `peer`."""
+        if leader in ("", peer) or self.ack_wanted > self._peer_holds.get((peer, origin), 0):
+            return 0.0
+        if leader != self.me.node and self._peer_holds.get((leader, origin), 0) < sequence:
+            return self.handoff_after / 10
+        return self.handoff_after
 
     def _empty_batch(self, origin: Origin, sequenced: int) -> replication_pb2.EventualBatch:
         return replication_pb2.EventualBatch(

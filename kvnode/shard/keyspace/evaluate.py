@@ -357,36 +357,44 @@ class Evaluation:
 
     def _range(self, request: EtcdRangeRequest, response: EtcdRangeResponse) -> Slices:
         view = self._view(request.key, request.range_end, request.revision)
+        if request.count_only:
+            if not view.is_done:
+                yield from self._count_rest(view, request, response)
+            return
         limit = request.limit if 0 < request.limit < UNLIMITED else UNLIMITED
         is_sorted = request.sort_target != SORT_KEY or request.sort_order == DESCEND
         has_filter = _has_filter(request)
-        kvs = response.kvs
-        if not request.count_only and self._should_pause(
-            view, UNLIMITED if is_sorted or has_filter else limit
-        ):
-            yield from self._on_budget_spent()
         # A sort or a filter has to look beyond the limit. Otherwise the count tells if there are more keys.
-        while not request.count_only and not view.is_done and (is_sorted or len(kvs) < limit + has_filter):
-            for key, version in self._read(
-                view, request, UNLIMITED if is_sorted or has_filter else limit - len(kvs)
-            ):
-                response.count += 1
-                if not has_filter or _passes(request, version):
-                    keys_only = request.keys_only and request.sort_target != SORT_VALUE
-                    kvs.append(self._returned(key, version, keys_only))
+        looks_beyond = is_sorted or has_filter
+        kvs = response.kvs
+        if self._should_pause(view, UNLIMITED if looks_beyond else limit):
+            yield from self._on_budget_spent()
+        while not view.is_done and (is_sorted or len(kvs) < limit + has_filter):
+            items = self._read(view, request, UNLIMITED if looks_beyond else limit - len(kvs))
+            self._add_items(items, request, response, has_filter)
             if is_sorted and len(kvs) > 2 * limit:
                 self._truncate(request, response, limit)
             if self._budget.left < 0:
                 yield from self._on_budget_spent()
-        if is_sorted or has_filter:
+        if looks_beyond:
             self._truncate(request, response, limit)
         if not view.is_done:
             read = response.count
             yield from self._count_rest(view, request, response)
-            response.more = response.more or (not request.count_only and response.count > read)
+            response.more = response.more or response.count > read
         if request.keys_only and request.sort_target == SORT_VALUE:
             for kv in kvs:
                 kv.value = b""
+
+    def _add_items(
+        self, items: list[Item], request: EtcdRangeRequest, response: EtcdRangeResponse, has_filter: bool
+    ) -> None:
+        """Count the keys, and add those that pass the filter. A sort by value needs the values for now."""
+        keys_only = request.keys_only and request.sort_target != SORT_VALUE
+        response.count += len(items)
+        for key, version in items:
+            if not has_filter or _passes(request, version):
+                response.kvs.append(self._returned(key, version, keys_only))
 
     def _read(self, view: View, request: EtcdRangeRequest, count_max: int) -> list[Item]:
         """Return the next keys of a range's view, without those that a deferred delete has removed."""

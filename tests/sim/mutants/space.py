@@ -9,7 +9,10 @@ MUTANTS = (
         "no-reserve-for-deletes",
         "Writes are accepted until the disk is full, and then deletes fail too (etcd issue 16779).",
         ("space",),
-        (Change("kvnode.runtime.space", "        if growth is Growth.ESSENTIAL:\n", "        if growth:\n"),),
+        (
+            Change("kvnode.runtime.space_admission", "if growth is Growth.ESSENTIAL:", "if growth:"),
+            Change("kvnode.runtime.space", "if growth is Growth.ADDS and", "if False and"),
+        ),
     ),
     Mutant(
         "follower-takes-any-backlog",

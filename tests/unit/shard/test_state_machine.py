@@ -302,7 +302,9 @@ def test_same_entries_give_same_rows_and_hash(commands: list[tuple[object, ...]]
     resumed.before_freeze()
     assert list(straight.table.scan(b"", None)) == list(resumed.table.scan(b"", None))
     assert straight.state_hash == resumed.state_hash
-    assert straight.rows.keys == sum(version.value is not None for _, version in straight.rows.scan(b"", None))
+    assert straight.rows.keys == sum(
+        version.value is not None for _, version in straight.rows.scan(b"", None)
+    )
 
 
 def test_different_entries_give_different_hashes() -> None:

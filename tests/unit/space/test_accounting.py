@@ -6,7 +6,7 @@ import pytest
 
 from kvapi.v1.replication_pb2 import Command
 from kvnode.config.settings import Storage
-from kvnode.runtime.space import FileGrowth
+from kvnode.runtime.space_measurements import FileGrowth
 from kvnode.shard.growth import growth_of
 from kvnode.shard.space_budget import Growth
 from kvnode.storage.capacity import capacity_of

@@ -177,7 +177,7 @@ async def test_full_disk_is_emptied_by_one_request(
         await etcd.change(drop={})
     spaces = [cluster.node(name).storage.space for name in cluster.nodes]
     await cluster.until(
-        lambda: all(space.used_bytes < MIB // 4 and not space.is_full for space in spaces), 30
+        lambda: all(space.measured.used_bytes < MIB // 4 and not space.is_full for space in spaces), 30
     )
     await asyncio.sleep(1)  # The leader learns of the followers' room from their next heartbeats.
     await kv.put("again", VALUE)
@@ -251,7 +251,7 @@ async def test_burst_of_writes_leaves_half_of_the_reserve(
         while True:
             for name, space in zip(cluster.nodes, spaces, strict=True):
                 if cluster.node(name).replicas[0].is_leader:
-                    peak_bytes = max(peak_bytes, space.used_bytes)
+                    peak_bytes = max(peak_bytes, space.measured.used_bytes)
             await asyncio.sleep(0.01)
 
     def write(key: bytes) -> Awaitable[object]:

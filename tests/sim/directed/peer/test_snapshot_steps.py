@@ -141,7 +141,7 @@ async def test_staged_rows_do_not_make_the_node_full(cluster: SimulatedCluster, 
     await begin_snapshot(cluster, kv)
     follower = cluster.node("n3")
     space = follower.storage.space
-    await cluster.until(lambda: space.usage.used_bytes > space.capacity.limit_bytes)
+    await cluster.until(lambda: space.measured.usage.used_bytes > space.measured.capacity.limit_bytes)
     assert not space.is_full
     await cluster.until(lambda: follower.peers.snapshots.installed)
 
@@ -189,7 +189,7 @@ async def test_snapshot_stops_if_the_file_outgrows_the_capacity(
     await write(cluster, kv, OLD)
     space = cluster.node("n3").storage.space
     replica = cluster.node("n3").replicas[0]
-    usage = sim.store.usage()._replace(file_bytes=space.capacity.size_bytes)
+    usage = sim.store.usage()._replace(file_bytes=space.measured.capacity.size_bytes)
     with patch.object(sim.store, "usage", lambda: usage):
         space.check_snapshot(replica, "n1", 1 << 33, usage.file_bytes)
         with pytest.raises(OutOfSpace):

@@ -81,7 +81,7 @@ async def test_burst_of_deletes_is_applied_in_steps_whose_page_copies_fit(
         await asyncio.sleep(0.5)
     store = cluster.nodes["n1"].store
     usage, commit = store.usage, store.commit
-    capacity_bytes = cluster.node("n1").storage.space.capacity.size_bytes
+    capacity_bytes = cluster.node("n1").storage.space.measured.capacity.size_bytes
     peaks = []
 
     def count_rows(rows: Any) -> None:
@@ -120,7 +120,10 @@ async def test_leader_with_a_larger_disk_leaves_its_followers_their_reserves(
     await asyncio.sleep(2)
     for name in ("n2", "n3"):
         space = cluster.node(name).storage.space
-        assert space.used_bytes < space.capacity.limit_bytes + space.capacity.reserve_bytes // 4
+        assert (
+            space.measured.used_bytes
+            < space.measured.capacity.limit_bytes + space.measured.capacity.reserve_bytes // 4
+        )
         assert not cluster.nodes[name].store.refused_commits
     for key in keys:
         await kv.delete(key)
@@ -178,7 +181,10 @@ async def test_full_follower_does_not_spend_its_reserve_during_a_short_outage_of
     await put
     await asyncio.sleep(5)
     space = cluster.node("n3").storage.space
-    assert space.used_bytes < space.capacity.limit_bytes + space.capacity.reserve_bytes // 2
+    assert (
+        space.measured.used_bytes
+        < space.measured.capacity.limit_bytes + space.measured.capacity.reserve_bytes // 2
+    )
 
 
 @on_simulated_cluster()
@@ -194,7 +200,7 @@ async def test_small_puts_in_flight_do_not_block_deletes_after_the_followers_los
         await asyncio.sleep(0.3)
     await asyncio.sleep(2)
     space = cluster.node("n3").storage.space
-    lost_bytes = space.capacity.size_bytes - space.used_bytes + 50_000
+    lost_bytes = space.measured.capacity.size_bytes - space.measured.used_bytes + 50_000
     for number in range(400):
         if number == 20:
             for name in ("n2", "n3"):
@@ -220,7 +226,7 @@ async def test_follower_counts_the_history_of_the_entries_that_it_has_not_applie
         await etcd.call("Put", key=b"%02d" % number, value=VALUE)
         await asyncio.sleep(0.2)
     replica = cluster.node("n3").replicas[0]
-    capacity = storage.space.capacity
+    capacity = storage.space.measured.capacity
     stored_bytes = 2 * replica.raft.log.size_bytes_after(replica.applied)
     assert capacity.limit_bytes < stored_bytes < capacity.limit_bytes + capacity.reserve_bytes // 2
 

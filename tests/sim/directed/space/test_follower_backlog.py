@@ -171,7 +171,10 @@ async def test_full_follower_commits_deletes_after_the_follower_with_room_fails_
     await asyncio.gather(*(kv.put(key, VALUE) for key in islice(keys, 60)), return_exceptions=True)
     assert await kv.delete(last, timeout=30)
     space = cluster.node("n3").storage.space
-    assert space.used_bytes < space.capacity.limit_bytes + space.capacity.reserve_bytes // 2
+    assert (
+        space.measured.used_bytes
+        < space.measured.capacity.limit_bytes + space.measured.capacity.reserve_bytes // 2
+    )
 
 
 @pytest.mark.slow

@@ -221,7 +221,7 @@ async def test_one_small_node_falls_behind_and_catches_up_after_deletes(
     small = cluster.node("n1")
     assert len(keys) * len(VALUE) > 3.5 * MIB
     assert not small.replicas[0].is_leader
-    assert small.storage.space.used_bytes < small.storage.space.capacity.size_bytes
+    assert small.storage.space.measured.used_bytes < small.storage.space.measured.capacity.size_bytes
     await empty(cluster, kv, keys)
     await cluster.until(lambda: small.replicas[0].machine.rows.keys == 1)
 

@@ -40,9 +40,11 @@ def assert_reserve_is_left(cluster: SimulatedCluster) -> None:
     """Assert that every node can write to its WAL and has at least a third of its reserve left."""
     for name in cluster.nodes:
         node = cluster.node(name)
-        capacity = node.storage.space.capacity
+        capacity = node.storage.space.measured.capacity
         assert not node.storage.driver.out_of_space, name
-        assert node.storage.space.used_bytes < capacity.size_bytes - capacity.reserve_bytes // 3, name
+        assert node.storage.space.measured.used_bytes < capacity.size_bytes - capacity.reserve_bytes // 3, (
+            name
+        )
 
 
 async def drain(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str], prefix: str = "") -> None:
@@ -146,7 +148,7 @@ async def test_pending_writes_count_once(
         await node.storage.flusher.flush()
         assert node.replicas[0].local_rows() == []
     await asyncio.sleep(0.1)
-    assert 10 * len(VALUE) < node.storage.space.used_bytes < 11 * len(VALUE)
+    assert 10 * len(VALUE) < node.storage.space.measured.used_bytes < 11 * len(VALUE)
 
 
 @pytest.mark.slow

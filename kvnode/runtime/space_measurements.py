@@ -1,0 +1,127 @@
+"""Measures the disk, the store and the memtables, and estimates the space that a flush needs."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING, Final
+
+from kvnode.shard.replica import Replica
+from kvnode.storage.capacity import capacity_of
+from kvnode.storage.disk import Disk
+from kvnode.storage.memtable import Table
+from kvnode.storage.store import Store, StoreUsage
+from kvnode.types import Shard
+
+if TYPE_CHECKING:
+    from kvnode.config.settings import Storage
+
+FLUSH_SIZE_BYTES_MIN: Final = 16 * 1024
+"""The minimum size for which a flush is started early."""
+
+
+class FileGrowth:
+    """Detects a store file that grows into the reserve although it has free pages.
+
+    LMDB cannot reuse pages that an old reader may need, and a large value needs adjacent pages.
+    """
+
+    def __init__(self, usage: StoreUsage) -> None:
+        self._base = usage
+
+    def is_excessive(self, usage: StoreUsage, limit_bytes: int, reserve_bytes: int) -> bool:
+        """Return True if the file has grown into the reserve since its free pages could last be reused."""
+        base = self._base
+        has_shrunk = (
+            usage.used_bytes <= base.used_bytes - reserve_bytes // 8 or usage.file_bytes < base.file_bytes
+        )
+        is_nearly_empty = usage.used_bytes < reserve_bytes // 8 and not usage.has_old_reader
+        # A snapshot grows the file by a second copy of its shard, whose pages become free afterwards.
+        has_copy = base.inactive_bytes + usage.inactive_bytes > 0 and not usage.has_old_reader
+        if has_shrunk or is_nearly_empty or has_copy or (base.has_old_reader and not usage.has_old_reader):
+            self._base = usage
+            return False
+        self._base = base._replace(
+            used_bytes=max(base.used_bytes, usage.used_bytes), has_old_reader=usage.has_old_reader
+        )
+        return usage.file_bytes > max(limit_bytes + reserve_bytes // 2, base.file_bytes + reserve_bytes // 8)
+
+
+class SpaceMeasurements:
+    """The latest measurements of this node's disk space. `Space` refreshes them, and decides what follows."""
+
+    def __init__(self, storage: Storage, disk: Disk, store: Store, tables: Mapping[Shard, Table]) -> None:
+        self._disk = disk
+        self._store = store
+        self._tables = tables
+        self.disk_usage = self._disk.usage()
+        self.capacity = capacity_of(self.disk_usage, storage)
+        self._last_capacity = self.capacity
+        self.usage = self._store.usage()
+        self.used_bytes = 0
+        """The store's bytes in use, plus the memtables and the unflushed pending eventual writes.
+
+        Inactive rows do not count. A snapshot yields its space to the other writes (`Space.check_snapshot`),
+        and must not make the node reject the entries of other shards, which would then need snapshots too.
+        """
+        self._unflushed_pending_bytes = 0
+        self._unflushed_response_bytes = 0
+        self._file_growth = FileGrowth(self.usage)
+        self.has_unusable_pages = False
+
+    def measure_disk(self, storage: Storage) -> None:
+        """Update `disk_usage` and `capacity`."""
+        self.disk_usage = self._disk.usage()
+        capacity = capacity_of(self.disk_usage, storage)
+        # A file that another thread creates during a measurement can look like lost space, so a loss counts
+        # only when it is seen twice.
+        self.capacity = max(capacity, self._last_capacity)
+        self._last_capacity = capacity
+
+    def measure_store(self, replicas: Collection[Replica]) -> None:
+        """Update `usage`, `used_bytes` and `has_unusable_pages`."""
+        self.usage = self._store.usage()
+        self._unflushed_pending_bytes = sum(
+            replica.unflushed_pending_bytes for replica in replicas if replica.pending_writes.size
+        )
+        self._unflushed_response_bytes = sum(replica.machine.clients.unflushed_bytes for replica in replicas)
+        memtable_bytes = sum(table.unflushed_bytes for table in self._tables.values())
+        memtable_bytes += self._unflushed_response_bytes
+        active_bytes = self.usage.used_bytes - self.usage.inactive_bytes
+        self.used_bytes = active_bytes + memtable_bytes + self._unflushed_pending_bytes
+        self.has_unusable_pages = self._file_growth.is_excessive(
+            self.usage, self.capacity.limit_bytes, self.capacity.reserve_bytes
+        )
+
+    def flush_cost_bytes(self) -> int:
+        """Estimate the free space that a flush needs. LMDB copies each page it changes, even to delete."""
+        size_bytes = self._unflushed_pending_bytes + self._unflushed_response_bytes
+        for table in self._tables.values():
+            size_bytes += table.size_bytes
+        return size_bytes + self.copied_bytes()
+
+    def copied_bytes(self) -> int:
+        """Estimate the size of the pages that the next flush copies."""
+        rows = 0
+        for table in self._tables.values():
+            rows += len(table)
+        return min(self.usage.used_bytes, self.usage.page_bytes * rows)
+
+    def flush_size_bytes_max(self) -> int:
+        """Return the size at which a flush should start, given the space that is left."""
+        room_bytes = max(self.capacity.size_bytes - self.usage.used_bytes, self.capacity.reserve_bytes)
+        # Freed pages become reusable only two commits later, and the WAL may occupy half of the reserve.
+        return max(room_bytes // 8, FLUSH_SIZE_BYTES_MIN)
+
+    def flush_slack_bytes(self) -> int:
+        """Return the bytes by which the next flush may still grow. It is negative if writes must wait."""
+        return 3 * self.flush_size_bytes_max() - self.flush_cost_bytes()
+
+    def rows_per_shard_max(self, count: int) -> int:
+        """Return `count`, or less if a flush could not copy a page for that many rows in every shard."""
+        row_bytes = self.usage.page_bytes * len(self._tables)
+        return min(count, max(1, self.flush_size_bytes_max() // row_bytes)) if row_bytes else count
+
+    @property
+    def step_bytes_max(self) -> int:
+        """The size of the rows that one transaction has room to stage or sweep."""
+        return max(self.flush_size_bytes_max() // 4, FLUSH_SIZE_BYTES_MIN)
