@@ -9,6 +9,7 @@ from typing import Any
 
 from kvapi.v1 import kv_pb2
 from kvnode import cluster_version, limits, rules
+from kvnode.shard.sequences import sequential_key
 from kvnode.types import Entry
 from tests.frozen import logs
 from tests.support.keyspaces import ALL, NAME, PREFIX, delete_op, put_op, range_op
@@ -106,9 +107,8 @@ def keys(log: Recorder) -> None:
     log.do(delete={"key": b"large"})
     log.do("of a missing key", delete={"key": b"missing"})
     log.do("sequential", put={"key": b"queue/", "sequential": True})
-    log.do("of an imported sequential name", put={"key": b"queue/%016x" % 0x5000})
-    for _ in range(2):
-        log.do("sequential", put={"key": b"queue/", "sequential": True})
+    log.do("of an imported sequential name", put={"key": sequential_key(b"queue/", 0x5000)})
+    log.do("sequential", put={"key": b"queue/", "sequential": True})
     _fill(log, _keys(5, b"p/"))
     log.do("of a page", delete_prefix={"prefix": b"p/", "limit": 3})
     log.do("of the rest", delete_prefix={"prefix": b"p/", "start": b"p/00003", "limit": 3})
