@@ -287,7 +287,9 @@ def test_sequenced_write_that_waits_for_a_lock_is_not_lost_with_its_replica(
     world = FakeWorld()
     world.checker = SimpleNamespace(stamps={}, operation_id=operation_id)
     origin = Origin("n1", 1)
-    replica = SimpleNamespace(machine=SimpleNamespace(sequenced={origin: sequenced}))
+    replica = SimpleNamespace(
+        machine=SimpleNamespace(eventual=SimpleNamespace(sequenced={origin: sequenced}))
+    )
     sim = world.nodes["n1"]
     sim.node = SimpleNamespace(core=SimpleNamespace(replica_set=SimpleNamespace(stored={0: replica})))
     sim.durable.model.eventual = {origin: {7: None}}

@@ -89,7 +89,7 @@ MUTANTS = (
         (
             Change(TRANSACTIONS, "        elif outcome.early is not None:\n", "        elif False:\n"),
             Change(
-                "kvnode.limits",
+                "kvnode.rules",
                 "TRANSACTION_OUTCOMES_PER_SHARD_MAX = 16_384\n",
                 "TRANSACTION_OUTCOMES_PER_SHARD_MAX = 0\n",
             ),
@@ -226,7 +226,7 @@ MUTANTS = (
             ),
             # Lower the limit so that outcomes are evicted during a short run.
             Change(
-                "kvnode.limits",
+                "kvnode.rules",
                 "TRANSACTION_OUTCOMES_PER_SHARD_MAX = 16_384\n",
                 "TRANSACTION_OUTCOMES_PER_SHARD_MAX = 0\n",
             ),

@@ -18,7 +18,7 @@ async def test_long_keys_do_not_make_the_list_too_large_for_grpc() -> None:
         number: SupersededRecord(me, number, bytes(4096), number, Superseded(LATER_WRITE, 1), number)
         for number in range(1, 1025)
     }
-    machine = SimpleNamespace(superseded=records, superseded_total=1024)
+    machine = SimpleNamespace(eventual=SimpleNamespace(superseded=records, superseded_total=1024))
     unused: Any = None
     admin = ShardAdmin(
         me=me,

@@ -46,7 +46,7 @@ def flusher_of(store: Any, clock: Any, node_rows: Callable[[], Any] = list) -> t
         before_freeze=lambda: 1,
         on_flushed=lambda *_: None,
         local_rows=list,
-        machine=SimpleNamespace(corruption=None),
+        machine=SimpleNamespace(rows=SimpleNamespace(corruption=None)),
     )
     node: Any = SimpleNamespace(rows=node_rows, on_flushed=lambda: None)
     disk: Any = SimpleNamespace(release_ballast=lambda: None, names=list)
