@@ -193,18 +193,17 @@ def decode_version(row: bytes) -> Version:
     elif flags & ~_TOMBSTONE or (flags and len(row) > begin):
         raise Corrupt(f"a version of {len(row)} bytes has the invalid flags {flags}")
     value = None if flags & _TOMBSTONE else row[begin:]
-    version = Version(
-        value,
-        revision=_at(row, 1),
-        create_revision=_at(row, 9),
-        version=_at(row, 17),
-        hlc=_at(row, 25),
-        strong_index=_at(row, 33),
-        node=node,
-        incarnation=_at(row, 41),
-        expires=expires,
-        lease=lease,
-    )
+    # Interpreted, assignments are faster than passing keyword arguments to a class.
+    version = Version(value)
+    version.revision = _at(row, 1)
+    version.create_revision = _at(row, 9)
+    version.version = _at(row, 17)
+    version.hlc = _at(row, 25)
+    version.strong_index = _at(row, 33)
+    version.node = node
+    version.incarnation = _at(row, 41)
+    version.expires = expires
+    version.lease = lease
     if keyspace_at:
         version.keyspace_revision = read_i64_be(row, keyspace_at)
         version.keyspace_create_revision = read_i64_be(row, keyspace_at + 8)
