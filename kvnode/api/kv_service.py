@@ -187,7 +187,9 @@ class KvService:
             return _InTurn(self.services, context, work, partial(self._operation_for, request, context))
         return self._operation_for(request, context)
 
-    def _operation_for(self, request: KvRequest, context: RequestContext) -> Operation[bytes]:
+    def _operation_for(  # noqa: C901 - A dispatch.
+        self, request: KvRequest, context: RequestContext
+    ) -> Operation[bytes]:
         services = self.services
         shard_map = services.shard_map
         proposer = services.proposer

@@ -138,7 +138,7 @@ class Flusher(Subsystem):
         size_bytes = sum(
             r.raft.log.size_bytes_after(r.flushed) - r.raft.log.size_bytes_after(r.applied)
             for r in self._replicas.values()
-            if r.machine.corruption is None and r.shard not in self.replaced
+            if r.machine.rows.corruption is None and r.shard not in self.replaced
         )
         return size_bytes >= share * unflushed_entries_bytes_max(self.memtable_size_bytes)
 
@@ -181,7 +181,9 @@ class Flusher(Subsystem):
         transaction, so that neither starves the other on a slow disk.
         """
         turn_bytes = min(self._committing_rows * STEP_PAGES * self._space.page_bytes, STEPS_SIZE_BYTES_MAX)
-        return min(max(turn_bytes // writers, limits.SNAPSHOT_STEP_SIZE_BYTES), self._space.step_bytes_max)
+        return min(
+            max(turn_bytes // writers, limits.SNAPSHOT_STEP_SIZE_BYTES), self._space.measured.step_bytes_max
+        )
 
     def tick(self) -> None:
         """Start a flush if one is due or the disk is full, unless the previous one is still running."""
@@ -235,7 +237,7 @@ class Flusher(Subsystem):
                     # to recognize a conflicting log.
                     flushed[shard] = replaced[shard] - 1
                     tables[shard].reset()
-                elif replica.machine.corruption is None:
+                elif replica.machine.rows.corruption is None:
                     flushed[shard] = replica.before_freeze()
                 else:
                     flushed[shard] = replica.flushed

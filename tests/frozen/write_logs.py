@@ -150,7 +150,7 @@ def expiry(log: Recorder) -> None:
     log.do("with an unknown lease", put={"key": b"x", "lease": lease + (1 << 20)})
     new_lease = {"then": [{"put": {"key": b"lock/", "sequential": True, "new_lease": {"ttl_ms": 9_000}}}]}
     log.do("with a new lease", transact={"part": new_lease}, request=request(_session(1), 1))
-    expires = log.machine.version(b"expiring").expires
+    expires = log.machine.rows.version(b"expiring").expires
     for number, age_ms in enumerate((expires + rules.OVERDUE_MS - 1, expires + rules.OVERDUE_MS), 1):
         log.do("as time passes", term_start={}, age_ms=age_ms)
         log.prepare(number, get(b"expiring"), what="of an expired key")

@@ -9,7 +9,10 @@ MUTANTS = (
         "no-reserve-for-deletes",
         "Writes are accepted until the disk is full, and then deletes fail too (etcd issue 16779).",
         ("space",),
-        (Change("kvnode.runtime.space", "        if growth is Growth.ESSENTIAL:\n", "        if growth:\n"),),
+        (
+            Change("kvnode.runtime.space_admission", "if growth is Growth.ESSENTIAL:", "if growth:"),
+            Change("kvnode.runtime.space", "if growth is Growth.ADDS and", "if False and"),
+        ),
     ),
     Mutant(
         "follower-takes-any-backlog",
@@ -36,7 +39,7 @@ MUTANTS = (
         ("space",),
         (
             Change(
-                "kvnode.shard.state_machine", "if not self.space.take(len(result.response)):", "if False:"
+                "kvnode.shard.result_recorder", "if not self._space.take(len(result.response)):", "if False:"
             ),
             Change("kvnode.shard.state_machine", "if command.responses:", "if False:"),
         ),

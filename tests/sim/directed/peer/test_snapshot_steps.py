@@ -75,7 +75,7 @@ async def test_other_shards_are_flushed_between_the_steps(cluster: SimulatedClus
     await begin_snapshot(cluster, kv)
     follower = cluster.node("n3")
     await kv.put(ELSEWHERE, "1")
-    await cluster.until(lambda: follower.replicas[1].machine.version(ELSEWHERE))
+    await cluster.until(lambda: follower.replicas[1].machine.rows.version(ELSEWHERE))
     await follower.storage.flusher.flush()
     assert follower.env.store.get(1, DATA + ELSEWHERE) is not None
     assert stored_values(cluster) == [OLD]
@@ -141,7 +141,7 @@ async def test_staged_rows_do_not_make_the_node_full(cluster: SimulatedCluster, 
     await begin_snapshot(cluster, kv)
     follower = cluster.node("n3")
     space = follower.storage.space
-    await cluster.until(lambda: space.usage.used_bytes > space.capacity.limit_bytes)
+    await cluster.until(lambda: space.measured.usage.used_bytes > space.measured.capacity.limit_bytes)
     assert not space.is_full
     await cluster.until(lambda: follower.peers.snapshots.installed)
 
@@ -189,7 +189,7 @@ async def test_snapshot_stops_if_the_file_outgrows_the_capacity(
     await write(cluster, kv, OLD)
     space = cluster.node("n3").storage.space
     replica = cluster.node("n3").replicas[0]
-    usage = sim.store.usage()._replace(file_bytes=space.capacity.size_bytes)
+    usage = sim.store.usage()._replace(file_bytes=space.measured.capacity.size_bytes)
     with patch.object(sim.store, "usage", lambda: usage):
         space.check_snapshot(replica, "n1", 1 << 33, usage.file_bytes)
         with pytest.raises(OutOfSpace):
@@ -248,7 +248,7 @@ async def test_replica_that_stopped_at_a_corrupt_key_of_another_side_is_repaired
     follower.replicas[0].machine.mark_corrupt(CorruptRow("a neighboring key is corrupt", shard=1))
     await kv.put(KEYS[0], "1")
     await cluster.until(lambda: follower.peers.scrubber.repaired)
-    assert follower.replicas[0].machine.version(KEYS[0])
+    assert follower.replicas[0].machine.rows.version(KEYS[0])
 
 
 @pytest.mark.interpreted
