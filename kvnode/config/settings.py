@@ -203,7 +203,8 @@ class Security(Section):
     credentials: str = ""
     """The directory with ca.crt, tls.crt and tls.key, as written by `kvctl cert`.
 
-    The files are reloaded when they change. If empty, TLS is off.
+    A relative path starts at the working directory. The files are reloaded when they change. If empty, TLS is
+    off.
     """
     trust_domain: str = Field(default="", pattern=r"^([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?)?$")
     """The name, one lowercase DNS label, that this cluster's certificates carry as `URI:kvnode:domain:NAME`.

@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Mapping
 
 from kvnode import __version__
+from kvnode.cluster_version import UPGRADE_GUIDE
 from kvnode.config.settings import Config
 from kvnode.doctor.certificates import credentials_of
 from kvnode.doctor.finding import Finding, ok, problem, skipped, warning
@@ -97,6 +98,9 @@ def assess_peer(config: Config, name: str, answer: ProbeOutcome) -> Finding:
         )
         return problem(title, found, f"Set cluster.shards to {answer.shards} on this node")
     what = f"{where}kvnode {answer.version}, round trip {answer.round_trip * 1000:.1f} ms"
+    if answer.version.startswith("0.1."):
+        advice = f"Install the release that the peer runs. To upgrade the cluster, see {UPGRADE_GUIDE}"
+        return problem(title, f"{what}; it cannot form a cluster with {__version__}", advice)
     if answer.version != __version__:
         advice = "Different releases work together during a rolling upgrade"
         return ok(title, f"{what}; this host has {__version__}", advice)

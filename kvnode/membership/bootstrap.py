@@ -192,7 +192,9 @@ class Bootstrapper:
         if not cluster_version.is_supported(latest.level):
             raise WrongCluster(
                 f"the cluster version is {latest.level}, but this release supports "
-                f"{cluster_version.supported_text()}: install the release that the other nodes run"
+                f"{cluster_version.supported_text()}: install the release that the other nodes run, and "
+                "empty this node's data directory, which has no data yet. If the node then waits to join, "
+                f"its log names the next step. To upgrade the cluster, see {cluster_version.UPGRADE_GUIDE}"
             )
         if member_with(latest, self.uid) is None:
             member = member_of(latest, self._name)

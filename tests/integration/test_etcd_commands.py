@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 
 import kvtesting
+from kvapi.v1.keyspaces_pb2 import KeyspaceStatus
+from kvctl.cli.errors import CliError
 from kvctl.playground.cluster import Playground, free_base_port
 from kvctl.remote.admin import Admin
 from kvctl.remote.keyspaces import KeyspaceClient
@@ -75,6 +77,31 @@ def test_limits_are_set_one_by_one_and_listed(kvctl: Run) -> None:
     assert kvctl("etcd", "set", "limited", "--max-request-bytes", "10485760").code == 0
     assert "1,024 operations and 10" in kvctl("etcd", "list", "-o", "wide").out
     assert kvctl("etcd", "set", "limited", "--max-request-bytes", "10485761").code == 2
+
+
+def test_create_fails_if_the_cluster_does_not_know_limits(
+    kvctl: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    status = KeyspaceClient.status
+
+    def status_of_0_1(self: KeyspaceClient) -> KeyspaceStatus:
+        found = status(self)
+        found.info.ClearField("request_limits")
+        return found
+
+    monkeypatch.setattr(KeyspaceClient, "status", status_of_0_1)
+    ignored = kvctl("etcd", "create", "ignored", "--max-txn-ops", "1024")
+    assert (ignored.code, "older than kvctl" in ignored.err) == (7, True)
+    assert kvctl("etcd", "create", "unlimited").code == 0
+
+
+def test_request_that_a_node_does_not_know_suggests_an_older_node(node: Playground, name: str) -> None:
+    """An unknown field of a oneof looks like no field."""
+    with Admin(node.endpoints, 30) as admin:
+        for send in (KeyspaceClient(admin, name).change, admin.change_members):
+            with pytest.raises(CliError) as refused:
+                send()
+            assert "older than kvctl" in refused.value.hint
 
 
 def test_drop_deletes_nothing_without_confirmation(

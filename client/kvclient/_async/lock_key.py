@@ -15,6 +15,7 @@ import os
 import socket
 import time
 from collections.abc import Awaitable, Callable
+from typing import NoReturn
 
 from kvapi.v1 import kv_pb2
 from kvclient import _retry
@@ -28,8 +29,16 @@ from kvclient._lease_requests import PendingGrant, granting_put, ttl_ms
 from kvclient._lock_options import queue_name
 from kvclient._requests import Call, deadline_after, delete_call, range_call, txn_call
 from kvclient._txn_encoding import encode_compare, encode_operation
-from kvclient.errors import KvError, LeaseExpired, LockLost, LockTimeout, RequestIdExpired, SessionInvalid
-from kvclient.expressions import Expire, Get, Key, Put, Range
+from kvclient.errors import (
+    KvError,
+    LeaseExpired,
+    LockLost,
+    LockTimeout,
+    RequestIdExpired,
+    SessionInvalid,
+    Unsupported,
+)
+from kvclient.expressions import Delete, Expire, Get, Key, Put, Range
 from kvclient.types import Consistency, KeyValue, StrOrBytes
 from kvcommon.hashing import shard_of
 from kvcommon.portable import boot_time
@@ -181,6 +190,8 @@ class LockKey:
         response = await self._execute_with_grant(txn_call(compares, then, otherwise))
         if not response.succeeded:
             return response.results[0].get.revision
+        if granting_put(response) is None:
+            await self._undo_join(response, guard_revision is not None)
         page = response.results[0].range
         written = response.results[1].put
         # The response's token may be from later log entries, which may have deleted what the range found.
@@ -193,6 +204,21 @@ class LockKey:
         self.predecessors = predecessors
         self.read_token = read_token
         return None
+
+    async def _undo_join(self, response: kv_pb2.TxnResponse, has_guard: bool) -> NoReturn:
+        """Delete the keys of a join and raise `Unsupported`, because the cluster has ignored `new_lease`.
+
+        Release 0.1 does so. Its keys would never expire, and their holder would never learn of a loss.
+        """
+        written = response.results[1].put
+        await self._context.execute(delete_call(written.key, Consistency.STRONG, None, None), None)
+        if has_guard:
+            guard = self._prefix[:-1]
+            txn = AsyncKeyspace(self._context).txn().if_(Key(guard).revision == written.revision)
+            await txn.then(Delete(guard)).commit()
+        error = Unsupported(f"cannot use {queue_name(self._prefix)}: the cluster runs kvnode 0.1")
+        error.advice = "Upgrade the cluster first, or use the SDK and kvctl of 0.1."
+        raise error
 
     async def _execute_with_grant(self, call: Call) -> kv_pb2.TxnResponse:
         """Execute the transaction that creates the key, and start to renew its lease if it grants one.

@@ -16,6 +16,7 @@ import os
 import socket
 import time
 from collections.abc import Callable
+from typing import NoReturn
 
 from kvapi.v1 import kv_pb2
 from kvclient import _retry
@@ -29,8 +30,16 @@ from kvclient._sync.keepalive import LeaseState, ShardLease
 from kvclient._sync.keyspace import Keyspace
 from kvclient._sync.lease import Lease
 from kvclient._txn_encoding import encode_compare, encode_operation
-from kvclient.errors import KvError, LeaseExpired, LockLost, LockTimeout, RequestIdExpired, SessionInvalid
-from kvclient.expressions import Expire, Get, Key, Put, Range
+from kvclient.errors import (
+    KvError,
+    LeaseExpired,
+    LockLost,
+    LockTimeout,
+    RequestIdExpired,
+    SessionInvalid,
+    Unsupported,
+)
+from kvclient.expressions import Delete, Expire, Get, Key, Put, Range
 from kvclient.types import Consistency, KeyValue, StrOrBytes
 from kvcommon.hashing import shard_of
 from kvcommon.portable import boot_time
@@ -182,6 +191,8 @@ class LockKey:
         response = self._execute_with_grant(txn_call(compares, then, otherwise))
         if not response.succeeded:
             return response.results[0].get.revision
+        if granting_put(response) is None:
+            self._undo_join(response, guard_revision is not None)
         page = response.results[0].range
         written = response.results[1].put
         # The response's token may be from later log entries, which may have deleted what the range found.
@@ -194,6 +205,21 @@ class LockKey:
         self.predecessors = predecessors
         self.read_token = read_token
         return None
+
+    def _undo_join(self, response: kv_pb2.TxnResponse, has_guard: bool) -> NoReturn:
+        """Delete the keys of a join and raise `Unsupported`, because the cluster has ignored `new_lease`.
+
+        Release 0.1 does so. Its keys would never expire, and their holder would never learn of a loss.
+        """
+        written = response.results[1].put
+        self._context.execute(delete_call(written.key, Consistency.STRONG, None, None), None)
+        if has_guard:
+            guard = self._prefix[:-1]
+            txn = Keyspace(self._context).txn().if_(Key(guard).revision == written.revision)
+            txn.then(Delete(guard)).commit()
+        error = Unsupported(f"cannot use {queue_name(self._prefix)}: the cluster runs kvnode 0.1")
+        error.advice = "Upgrade the cluster first, or use the SDK and kvctl of 0.1."
+        raise error
 
     def _execute_with_grant(self, call: Call) -> kv_pb2.TxnResponse:
         """Execute the transaction that creates the key, and start to renew its lease if it grants one.

@@ -269,6 +269,13 @@ def error_for_reason(reason: str, message: str, metadata: Mapping[str, str] | No
     metadata = metadata or {}
     code = CODES_BY_REASON.get(reason, ExitCode.INTERNAL)
     hint = HINTS.get(reason) or (HINTS["UNAVAILABLE"] if code is ExitCode.UNAVAILABLE else "")
+    if (
+        reason == "INVALID_ARGUMENT"
+        and metadata.get("field") in ("change", "operation")
+        and "missing" in message
+    ):
+        # kvctl always sets these oneofs. They look empty to a node that does not know the chosen field.
+        hint = HINTS["UNIMPLEMENTED"]
     return CliError(code, reason, message, metadata.get(TLS_ADVICE, hint), metadata)
 
 

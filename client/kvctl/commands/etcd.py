@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from kvcommon.keyspaces import REQUEST_SIZE_BYTES_CEILING, TXN_OPERATIONS_CEILING
-from kvctl.cli.errors import CliError, ExitCode, usage
+from kvctl.cli.errors import CliError, ExitCode, error_for_reason, usage
 from kvctl.cli.format import count_text, duration_text, enum_name, size_text
 from kvctl.cli.options import CLUSTER, Context, OperationTimeout, command, command_group, timeout_option
 from kvctl.cli.output import Notice, Part, Result, note, spinner
@@ -166,6 +166,10 @@ def create(
     with _open_keyspace(context, name) as keyspace:
         keyspace.change(create={"retention": retention, "request_limits": _limits(operations, request_bytes)})
         status = keyspace.status()
+    if (operations or request_bytes) and not status.info.HasField("request_limits"):
+        raise error_for_reason(
+            "UNIMPLEMENTED", f"created keyspace {name}, but the cluster has ignored its limits"
+        )
     advice = f"nodes serve it on the port in their setting etcd.listen.{name}; see kvctl etcd list"
     return Result(_status_json(status), [f"created keyspace {name} in shard {status.shard}", Notice(advice)])
 

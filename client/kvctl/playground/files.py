@@ -365,7 +365,11 @@ class PlaygroundFiles:
     def save(self, record: ClusterRecord) -> None:
         """Replace `cluster.json` atomically."""
         draft = self.record_path.with_suffix(".json.new")
-        draft.write_text(json.dumps({"format": FORMAT, **asdict(record)}, indent=2) + "\n")
+        # The kvctl of 0.1 rejects unknown fields, and must still be able to start and stop its playgrounds.
+        fields = asdict(
+            record, dict_factory=lambda items: dict(item for item in items if item != ("lock_path", ""))
+        )
+        draft.write_text(json.dumps({"format": FORMAT, **fields}, indent=2) + "\n")
         os.replace(draft, self.record_path)
 
     @contextmanager

@@ -25,6 +25,7 @@ GOOD = ProbeResult("orders", "n2", __version__, MEMBERS, 8, 100.0, 0.002, 0.010)
             "kvnode 9.0.0, round trip 2.0 ms; this host has",
             "during a rolling upgrade",
         ),
+        (GOOD._replace(version="0.1.0"), Severity.PROBLEM, "cannot form a cluster", "operations/upgrade.md"),
         (
             ProbeFailure("refuses connections", is_refused=True),
             Severity.WARNING,

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import tomllib
 from pathlib import Path
 
 import pytest
 
 from kvctl.playground.cluster import Playground, PlaygroundError
-from kvctl.playground.files import PlaygroundFiles, flatten, new_record, next_node, parse_setting
+from kvctl.playground.files import PlaygroundFiles, ProcessId, flatten, new_record, next_node, parse_setting
 
 
 def test_create_writes_one_config_per_node(tmp_path: Path) -> None:
@@ -221,4 +222,15 @@ def test_record_survives_a_save_and_load(tmp_path: Path) -> None:
     files = PlaygroundFiles(playground.directory)
     record = files.load()
     files.save(record)
+    assert files.load() == record
+
+
+def test_process_on_linux_has_only_the_fields_that_release_0_1_reads(tmp_path: Path) -> None:
+    files = PlaygroundFiles(Playground.create(tmp_path, 2, 17401, command=["x"]).directory)
+    record = files.load()
+    record.nodes["n1"].process = ProcessId(7, 0, "boot")
+    record.nodes["n2"].process = ProcessId(8, 0, "", "n2/lock")
+    files.save(record)
+    saved = json.loads(files.record_path.read_text())["nodes"]["n1"]["process"]
+    assert saved == {"pid": 7, "start_ticks": 0, "boot_id": "boot"}
     assert files.load() == record

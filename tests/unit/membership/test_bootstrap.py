@@ -276,7 +276,7 @@ async def test_wait_reason_quotes_the_peers_error(hosts: Hosts) -> None:
     ("shards", "version", "words"),
     [
         (4, cluster_version.MAX_SUPPORTED + 1, "install the release that the other nodes run"),
-        (4, cluster_version.MIN_SUPPORTED - 1, "install the release that the other nodes run"),
+        (4, cluster_version.MIN_SUPPORTED - 1, "the other nodes run, and empty this node's data directory"),
         (
             16,
             cluster_version.MAX_SUPPORTED,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import grpc
@@ -143,6 +144,34 @@ async def test_uncontended_lock_takes_two_log_entries(cluster: SimulatedCluster,
     session = kv._context.executor.request_ids._session
     assert session is not None
     assert session.acknowledged == 3
+
+
+@pytest.mark.parametrize("use", ["lock", "try lock", "election", "barrier"])
+@on_simulated_cluster(nodes=1)
+async def test_cluster_that_ignores_new_lease_grants_nothing_and_keeps_no_key(
+    cluster: SimulatedCluster, kv: AsyncClient, use: str
+) -> None:
+    """Release 0.1 does not know the field, and writes the keys without a lease."""
+    executor = kv._context.executor
+    execute = executor.execute
+
+    async def drop_new_lease(call: Call, until: float) -> Any:
+        if call.method.name == "Txn":
+            for operation in call.request.then:
+                if operation.HasField("put"):
+                    operation.put.ClearField("new_lease")
+        return await execute(call, until)
+
+    executor.execute = drop_new_lease  # type: ignore[method-assign]
+    uses: dict[str, Callable[[], Awaitable[object]]] = {
+        "lock": lambda: kv.lock("job").acquire(),
+        "try lock": lambda: kv.lock("job").acquire(blocking=False),
+        "election": lambda: kv.election("job").campaign(),
+        "barrier": lambda: kv.barrier("job", 1),
+    }
+    with pytest.raises(errors.Unsupported, match="Upgrade the cluster"):
+        await uses[use]()
+    assert await kv.count() == 0
 
 
 @on_simulated_cluster(nodes=1)
