@@ -21,6 +21,8 @@ MIN_SUPPORTED: Final = 3
 """Versions 1 and 2 were not frozen. Release 0.1 and its development builds gave them several meanings."""
 MAX_SUPPORTED: Final = 3
 UPGRADE_GUIDE: Final = "docs/operations/upgrade.md"
+NEW_COMMANDS: Final[dict[str, int]] = {}
+"""The version that introduced each operation of `Command` which `MIN_SUPPORTED` does not have."""
 _EARLIER_DIGESTS: Final[dict[int, int]] = {}
 """The digest of each supported version below `MAX_SUPPORTED`, from its `FORMAT` in tests/frozen/."""
 

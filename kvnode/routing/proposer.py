@@ -11,8 +11,9 @@ from typing import Final
 
 from kvcommon.keyspaces import prefix_of
 from kvnode import limits, rules
+from kvnode.cluster_version import NEW_COMMANDS
 from kvnode.codec.messages import Command, KeyspaceRequest
-from kvnode.errors import InvalidRequest, NoSpace, Overloaded, Unavailable
+from kvnode.errors import ChangeRefused, InvalidRequest, NoSpace, Overloaded, Unavailable
 from kvnode.observability.stages import WAL_QUEUE, Timeline
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.waiter import Waiter
@@ -155,6 +156,8 @@ class Proposer:
         self.check_writable()
         if self._map.is_restoring and command.cluster is None:
             raise Unavailable(RESTORING_MESSAGE)
+        if NEW_COMMANDS:
+            _check_cluster_version(command.which_operation, self._map.cluster_version)
         count = len(replica.proposals) + 1
         limits.admit(count, limits.PROPOSALS_PER_SHARD_MAX, "writes are waiting", shard=replica.shard)
         _admit_lease(replica, command)
@@ -250,6 +253,16 @@ class Proposer:
         timeline.enter(WAL_QUEUE)
         replica.accept(key, change, above, waiter, self.driver.time(), timeline.traceparent, ttl)
         self.driver.wake(replica.shard)
+
+
+def _check_cluster_version(operation: str, version: int) -> None:
+    """Raise `ChangeRefused` if a replica may run a release that cannot apply the command (invariant 37)."""
+    needed = NEW_COMMANDS.get(operation, version)
+    if version < needed:
+        raise ChangeRefused(
+            f"{operation} needs cluster version {needed}, but the cluster has version {version}: upgrade all "
+            "nodes, and run kvctl node finish-upgrade"
+        )
 
 
 def _admit_lease(replica: Replica, command: Command) -> None:

@@ -44,6 +44,7 @@ class ShardMap:
     def update(self, cluster_map: ClusterMap) -> None:
         """Update this map from a newer cluster map, omitting replicas that do not serve their shard yet."""
         self.epoch = cluster_map.epoch
+        self.cluster_version: int = cluster_map.level
         self.is_restoring = cluster_map.restoring
         self.generation = cluster_map.history % GENERATION_MAX + 1
         self.operation_suffix = f"@{self.generation:x}" if cluster_map.restored_members else ""

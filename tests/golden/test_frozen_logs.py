@@ -76,6 +76,14 @@ def test_logs_have_every_command_and_every_kind_of_row() -> None:
     assert prefixes == documented - {b"l"}  # Pending eventual writes do not come from the log.
 
 
+@pytest.mark.thorough
+def test_commands_that_the_oldest_version_lacks_are_listed_as_new() -> None:
+    oldest = cluster_version.MIN_SUPPORTED
+    steps = (step for name in logs.names_of(oldest) for step in logs.read(logs.path_of(oldest, name)))
+    known = {Command.decode(entries[0]).which_operation for _, entries in steps}
+    assert set(COMMANDS) - known == set(cluster_version.NEW_COMMANDS)
+
+
 @pytest.mark.interpreted
 def test_swapped_flags_change_the_effects(monkeypatch: pytest.MonkeyPatch) -> None:
     expires = version._EXPIRES

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from kvapi.v1 import cluster_pb2, members_pb2
-from kvclient import AsyncClient
+from kvclient import AsyncClient, KvError
 from kvnode import cluster_version
 from kvnode.api.members_admin import MembersAdmin
 from kvnode.codec.messages import Command, TermStartCommand
@@ -70,6 +70,21 @@ async def test_upgrade_is_not_finished_while_a_member_is_down(
     with pytest.raises(ChangeRefused, match="n3 does not answer"):
         await admin(cluster).change(FINISH)
     assert (cluster.node("n1").map.level, prepared) == (cluster_version.MAX_SUPPORTED, [])
+
+
+@on_simulated_cluster()
+async def test_new_command_is_not_proposed_until_the_upgrade_is_finished(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A replica of the previous release would halt at the entry."""
+    monkeypatch.setattr(cluster_version, "newest", lambda: NEXT)
+    monkeypatch.setitem(cluster_version.NEW_COMMANDS, "delete", NEXT)
+    await kv.put("key", "value")
+    with pytest.raises(KvError, match=f"delete needs cluster version {NEXT}.*finish-upgrade"):
+        await kv.delete("key")
+    await admin(cluster).change(FINISH)
+    await asyncio.sleep(1)
+    assert await kv.delete("key")
 
 
 @pytest.mark.parametrize("name", ["n1", "n2"])
