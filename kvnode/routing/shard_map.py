@@ -26,6 +26,7 @@ class ShardMap:
     members: Mapping[NodeName, str]
     replicas: tuple[tuple[NodeName, ...], ...]
     is_restoring: bool = False
+    cluster_version: int = 0
     generation: int = 0
     """A short form of `ClusterMap.history`. Every session token and resume token carries it."""
     operation_suffix: str = ""
@@ -44,7 +45,7 @@ class ShardMap:
     def update(self, cluster_map: ClusterMap) -> None:
         """Update this map from a newer cluster map, omitting replicas that do not serve their shard yet."""
         self.epoch = cluster_map.epoch
-        self.cluster_version: int = cluster_map.level
+        self.cluster_version = cluster_map.level
         self.is_restoring = cluster_map.restoring
         self.generation = cluster_map.history % GENERATION_MAX + 1
         self.operation_suffix = f"@{self.generation:x}" if cluster_map.restored_members else ""
