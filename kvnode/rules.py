@@ -9,7 +9,7 @@ from typing import Final
 
 from kvcommon import keyspaces
 
-FROZEN_LOGS_CHECKSUM: Final = 0x663EAA1B
+FROZEN_LOGS_CHECKSUM: Final = 0x6D0126D3
 """The CRC-32 of the newest `effects.txt` in tests/frozen/. It stands for the rules that are not constants."""
 
 # ---- keys and time -----------------------------------------------------------------------------------------
@@ -156,6 +156,10 @@ HISTORY_ROW_OVERHEAD_BYTES: Final = 24
 """The approximate space that the store needs for a row in addition to its key and value."""
 HISTORY_CHANGE_OVERHEAD_BYTES: Final = 160
 """The approximate size of a change without its key and its values."""
+REVISIONS_PER_MS_MAX: Final = 100
+"""No keyspace sustains this rate. A restore relies on that to skip the revisions of the lost cluster."""
+REVISIONS_EPOCH_MS: Final = 1_767_225_600_000
+"""The start of 2026. Counted from there, revisions keep to lua-cjson's 14 digits until September 2057."""
 
 
 def scan_cost(key: bytes) -> int:

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from kvapi.v1.access_pb2 import AccessRules
 from kvnode.codec.messages import KeyspaceInfo
-from kvnode.shard.keyspace.history import REVISIONS_PER_MS_MAX, revision_bound
+from kvnode.rules import REVISIONS_PER_MS_MAX
+from kvnode.shard.keyspace.history import revision_bound
 from kvnode.types import Index
 
 CLOCK_TOLERANCE_MS = 60_000

@@ -39,6 +39,7 @@ def load_cluster_map(
         wal.write([NodeRecord(IDENTITY_RECORD, stored.encode())])
     stored.expect(config.cluster.id, config.node.name, config.cluster.shards, str(config.node.data_dir))
     if recovered.cluster_map is not None:
+        data_format.upgrade_to(disk, data_format.VERSION)  # The digest may be lost, or may not have fit.
         return recovered.cluster_map
     if stored.node:
         raise UnusableDirectory(

@@ -6,7 +6,8 @@ The version is stored in the file `FORMAT` and in the header of every WAL segmen
 unsupported version is never modified.
 
 In every release, `FORMAT` starts with the line `kvnode data format N`. The rest depends on the version. In
-version 3 it names the release that wrote the file, for operators, and the digest of that build's rules.
+version 3 it names the release that wrote the file, for operators, and the digest of that build's rules. Only
+the directory of a cluster's member has the digest, so a node that was refused for its build can try another.
 
 Invariants:
 - `ensure_format` runs before anything else reads or writes the directory.
@@ -126,23 +127,26 @@ def ensure_format(disk: Disk, where: str) -> None:
     found = version_of(disk, where)
     check(found, where)
     if FORMAT_NAME not in disk.names():
-        _write(disk, found.version)
+        _write(disk, found.version, with_digest=False)
 
 
 def upgrade_to(disk: Disk, version: int) -> bool:
-    """Durably upgrade the format version to at least `version`. Return False if the disk is full.
+    """Durably record this build's digest and at least `version`. Return False if the disk is full.
 
-    An older release then refuses the directory instead of reporting the new data as corrupt. Raises
-    `DiskFailed`.
+    An older release then refuses the directory instead of reporting the new data as corrupt, and so does a
+    build with other rules. Raises `DiskFailed`.
     """
-    stored = read_format_file(disk, "")
-    return (stored is not None and stored.version >= version) or _write(disk, version)
+    stored = version_of(disk, "")
+    if stored.version >= version and stored.digest is not None:
+        return True
+    return _write(disk, max(version, stored.version), with_digest=True)
 
 
-def _write(disk: Disk, version: int) -> bool:
+def _write(disk: Disk, version: int, *, with_digest: bool) -> bool:
     """Write `FORMAT` atomically. Return False if the disk is full."""
-    digest = cluster_version.digest_of(version)
-    data = f"kvnode data format {version}\nwritten by kvnode {__version__}\nrules {digest:08x}\n".encode()
+    data = f"kvnode data format {version}\nwritten by kvnode {__version__}\n".encode()
+    if with_digest:
+        data += b"rules %08x\n" % cluster_version.digest_of(version)
     disk.remove(_NEW_NAME)
     try:
         disk.preallocate(_NEW_NAME, len(data))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import product
 from typing import Any
 
 from kvapi.v1 import kv_pb2
@@ -61,8 +62,9 @@ class Recorder:
         self._is_grouping = False
 
     def etcd(self, what: str = "", /, *, space_allowance: int = 0, **fields: Any) -> Any:
-        """Apply a write to a keyspace."""
-        return self.do(what, keyspace={"keyspace": NAME, **fields}, space_allowance=space_allowance)
+        """Apply a write to a keyspace. As in a node, the command repeats the id of the request."""
+        write = {"keyspace": NAME, **fields}
+        return self.do(what, keyspace=write, request=fields.get("request"), space_allowance=space_allowance)
 
     def prepare(self, number: int, *operations: Any, what: str = "", **fields: Any) -> Any:
         """Prepare a transaction that has this shard as one of two participants."""
@@ -330,6 +332,129 @@ def migration(log: Recorder) -> None:
     log.etcd(put={"key": b"a"})
 
 
+def conditions(log: Recorder) -> None:
+    def increment(key: bytes, **fields: Any) -> Any:
+        return kv_pb2.BatchOperation(increment={"key": key, **fields})
+
+    revision = log.do(put={"key": b"n", "value": b"5"}).revision
+    log.do(delete={"key": b"deleted"})
+    operands = {
+        "exists": (False, True),
+        "revision": (0, revision, revision + 1),
+        "number": (0, 5, 6),
+        "value": (b"", b"5", b"6"),
+    }
+    for target, values in operands.items():
+        with log.step(f"transact with each comparison of {target}"):
+            for key, operator, value in product((b"n", b"deleted", b"none"), range(5), values):
+                compare = {"key": key, "operator": operator, target: value}
+                log.do(transact={"part": {"compare": [compare], "then": [put()], "otherwise": [get()]}})
+    largest = (1 << 63) - 1
+    texts = [b"%d" % number for number in (largest, largest + 1, -largest - 1, -largest - 2)]
+    with log.step("increment values at and beyond the limits of a counter"):
+        for number, text in enumerate([*texts, b"0" * 19, b"0" * 20, b"-0", b"+1", b" 1", b"1_0", b""]):
+            for by in (1, -1):
+                log.do(put={"key": b"count", "value": text})
+                log.do(transact={"part": part(increment(b"count", by=by))})
+                write = {"node": f"m{by}", "incarnation": 1, "sequence": number + 1, "hlc": NOW}
+                log.do(sequence={"writes": [{**write, "key": b"count", "increment": by}]})
+    for fields in ({}, {"max": 6}, {"by": -7, "min": 0}, {"ttl_ms": 900}, {}, {"keep_ttl": False}):
+        branch = [increment(b"n", **fields)]
+        log.do(f"that increments with {fields}", transact={"part": {"then": branch, "otherwise": branch}})
+    for key, keep_ttl in product((b"n", b"none"), (False, True)):
+        kept = {"key": key, "keep_value": True, "keep_ttl": keep_ttl, "ttl_ms": 0 if keep_ttl else 700}
+        log.do("that keeps a value", transact={"part": {"then": [{"put": kept}, get(key)]}})
+    log.do("with an unknown lease", transact={"part": {"then": [{"put": {"key": b"k", "lease": 1 << 20}}]}})
+    for sequence, size in enumerate((1, 256, 257), 1):
+        command = {"key": b"\xff" * size, "if_revision": 1}
+        log.do(f"of a missing key of {size} bytes", delete=command, request=request(_session(1), sequence))
+    reused = request(_session(1), 1)
+    reused.keys_digest = 1
+    log.do("with an id of other keys", put={"key": b"k"}, request=reused)
+    for what, ahead in (("at", 0), ("beyond", 1)):
+        started = NOW + (rules.CLOCK_SKEW_MS_MAX << 16) + ahead
+        request_id = request(_session(2), 1 + ahead, started=started)
+        log.do(f"from a clock {what} the skew", put={"key": b"k"}, request=request_id)
+    for node in ("b", "a", "c"):
+        log.do("with an equal timestamp", sequence={"writes": [eventual(1, b"tie", node=node, base=0)]})
+
+
+def keyspace_conditions(log: Recorder) -> None:
+    log.etcd(create={})
+    log.etcd(lease_grant={"ID": 3, "TTL": 60})
+    log.etcd("again", lease_grant={"ID": 3, "TTL": 60})
+    for key, value, lease in ((b"b", b"3", 0), (b"a", b"4", 3), (b"c", b"2", 0), (b"b", b"3", 0)):
+        log.etcd(put={"key": key, "value": value, "lease": lease})
+    selections = ({"key": b"a"}, {"key": b"b"}, {"key": b"none"}, ALL)
+    for target, field in enumerate(("version", "create_revision", "mod_revision", "value", "lease")):
+        with log.step(f"txn with each comparison of {field}"):
+            for selection, result, number in product(selections, range(4), range(6)):
+                operand = b"%d" % number if field == "value" else number
+                compare = {**selection, "result": result, "target": target, field: operand}
+                log.etcd(txn={"compare": [compare], "failure": [range_op(key=b"a")]})
+    with log.step("txn with each order of a range"):
+        for target, order, limit, keys_only in product(range(5), range(3), (0, 1), (False, True)):
+            read = range_op(**ALL, sort_target=target, sort_order=order, limit=limit, keys_only=keys_only)
+            log.etcd(txn={"success": [read]})
+    bounds = ("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision")
+    with log.step("txn with each filter and revision of a range"):
+        for field, number, count_only in product((*bounds, "revision"), range(2, 7), (False, True)):
+            log.etcd(txn={"success": [range_op(**ALL, **{field: number}, limit=2, count_only=count_only)]})
+    for key, ignored in product((b"none", b"a"), ("ignore_value", "ignore_lease")):
+        log.etcd(f"with {ignored}", put={"key": key, ignored: True, "prev_kv": True})
+    nested = {"request_txn": {"success": [delete_op(key=b"d"), range_op(**ALL)]}}
+    log.etcd("that reads its writes", txn={"success": [put_op(b"d"), range_op(**ALL), nested]})
+    log.etcd(put={"key": b"a", "lease": 3})
+    log.etcd("of another user", lease_revoke={"ID": 3}, owner=2, own_leases_only=True)
+    log.etcd("without permission", lease_revoke={"ID": 3}, allowed_prefixes=[PREFIX + b"b"])
+    log.etcd("with permission", lease_revoke={"ID": 3}, allowed_prefixes=[PREFIX + b"a"])
+    log.do("with the prefix of a keyspace", put={"key": b"etcd/{other}key"})
+    log.etcd("over a native key", keyspace="other", create={})
+
+
+def conflicts(log: Recorder) -> None:
+    commit = {"commit": True, "succeeded": True, "committed_at": NOW}
+    lease = log.do(grant={"ttl_ms": 5_000}).lease
+    for key in (b"leased/1", b"leased/2"):
+        log.do("with a lease", put={"key": key, "lease": lease})
+    log.do("with a TTL", put={"key": b"expiring", "ttl_ms": 1_000})
+    for what in ("", "again"):
+        log.prepare(1, get(b"leased/1"), put(b"expiring"), what=what, request=request(_session(1), 1))
+    log.prepare(2, put(b"other"), what="of the same request", request=request(_session(1), 1))
+    log.do("of a locked key", transact={"part": part(put(b"leased/1"))})
+    log.do("of a locked key", delete_prefix={"prefix": b"leased/", "limit": 10})
+    log.do("of locked keys", expire={}, age_ms=10_000)
+    for what in ("", "again"):
+        log.do(what, decide={"transaction": _id(1), "response": b"\x08\x01", **commit})
+    log.prepare(3, put(b"other"), what="of an executed request", request=request(_session(1), 1))
+    log.do(expire={}, age_ms=10_000)
+
+    log.etcd(create={})
+    log.etcd(lease_grant={"ID": 7, "TTL": 60})
+    names = _keys(rules.DELETES_WITHOUT_SPACE + 1)
+    log.etcd(txn={"success": [put_op(key, lease=7) for key in names]})
+    log.prepare(4, get(PREFIX + names[0]))
+    log.etcd("of a key that is read", put={"key": names[0]})
+    log.etcd("of a key that is read", delete_range=ALL)
+    log.etcd("of a key that is read", lease_revoke={"ID": 7})
+    log.do("of a lease whose key is read", expire={}, age_ms=100_000, space_allowance=1)
+    log.do(resolve={"transaction": _id(4)})
+    log.prepare(5, ranged(PREFIX + b"other"))
+    log.do("of a lease in steps", expire={}, age_ms=100_000, space_allowance=1)
+    log.do("behind a deletion", sequence={"writes": [eventual(1, PREFIX + names[0])]})
+    log.finish_deletion()
+    log.do(resolve={"transaction": _id(5)})
+    log.etcd(txn={"success": [put_op(key) for key in names]})
+    log.etcd("that returns too many keys", delete_range={**ALL, "prev_kv": True}, space_allowance=1)
+    success = [put_op(b"a"), delete_op(key=b"k", range_end=b"l"), range_op(**ALL)]
+    for what in ("in steps", "retried"):
+        log.etcd(what, txn={"success": success}, request=request(_session(1), 2), space_allowance=1)
+        log.finish_deletion()
+    log.prepare(6, put(PREFIX + b"late"))
+    log.etcd("of a locked keyspace", drop={})
+    log.do(resolve={"transaction": _id(6), **commit})
+
+
 SCRIPTS = (
     keys,
     eventual_writes,
@@ -341,6 +466,9 @@ SCRIPTS = (
     keyspace,
     keyspace_limits,
     migration,
+    conditions,
+    keyspace_conditions,
+    conflicts,
 )
 
 

@@ -10,10 +10,12 @@ import zlib
 
 import pytest
 
+from kvcommon import key_text
 from kvnode import cluster_version, rules
 from kvnode.codec.messages import Command
-from kvnode.shard import row_layout, version
+from kvnode.shard import counters, evaluate, row_layout, version
 from kvnode.shard.growth import COMMANDS
+from kvnode.shard.keyspace import evaluate as keyspace_evaluate
 from kvnode.shard.keyspace.kinds import KINDS, is_logged
 from tests.frozen import logs
 from tests.support.keyspaces import request_of
@@ -82,3 +84,26 @@ def test_swapped_flags_change_the_effects(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(version, "_EXPIRES", version._LEASED)
     monkeypatch.setattr(version, "_LEASED", expires)
     assert not has_expected_effects("expiry")
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize(
+    ("module", "constant"),
+    [
+        (counters, "DIGITS_MAX"),
+        (counters, "NUMBER_MAX"),
+        (counters, "NUMBER_MIN"),
+        (evaluate, "GREATER"),
+        (key_text, "SHOWN_SIZE_BYTES_MAX"),
+        (keyspace_evaluate, "COMPARE_LEASE"),
+        (keyspace_evaluate, "COMPARE_MOD"),
+        (keyspace_evaluate, "GREATER"),
+        (keyspace_evaluate, "SORT_VALUE"),
+    ],
+)
+def test_changed_constant_outside_the_rules_changes_the_effects(
+    module: object, constant: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, constant, getattr(module, constant) + 1)
+    names = [name for name in logs.names_of(NEWEST) if not name.endswith("_limits")]
+    assert not all(has_expected_effects(name) for name in names)

@@ -165,6 +165,7 @@ EXEMPT: dict[str, tuple[str, ...]] = {
         "HISTORY_ROW_OVERHEAD_BYTES",
         "HISTORY_CHANGE_OVERHEAD_BYTES",
     ),
+    "It defines the revisions that a restore skips.": ("REVISIONS_PER_MS_MAX", "REVISIONS_EPOCH_MS"),
     "It is a checksum.": ("FROZEN_LOGS_CHECKSUM",),
     "It restricts the configuration, which the seed chooses.": ("SHARDS_MAX", "NODES_MAX", "NODE_NAME"),
     "It belongs to a part that is not simulated.": (

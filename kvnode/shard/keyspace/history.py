@@ -44,10 +44,6 @@ DROPPING: Final = 3
 COLLECT_BATCH_SIZE_BYTES: Final = 256 * 1024
 """The approximate size of a batch of small changes."""
 COLLECT_BATCHES_MAX: Final = 16
-REVISIONS_PER_MS_MAX: Final = 100
-"""No keyspace sustains this rate. A restore relies on that to skip the revisions of the lost cluster."""
-REVISIONS_EPOCH_MS: Final = 1_767_225_600_000
-"""The start of 2026. Counted from there, revisions keep to lua-cjson's 14 digits until September 2057."""
 _FIELDS_SIZE: Final = 24
 """A change starts with three 64-bit integers: its time, the size of its key, and the size of its new row."""
 
@@ -120,8 +116,9 @@ def revision_bound(info: KeyspaceInfo, now_ms: int) -> int:
     The bound is the same for all backups of the keyspace, and grows faster than the revision does. It thus
     also covers the clusters that were restored earlier, whichever backups they have used.
     """
-    since_creation = max(0, now_ms - (info.created >> 16)) * REVISIONS_PER_MS_MAX
-    return max((now_ms - REVISIONS_EPOCH_MS) * REVISIONS_PER_MS_MAX, info.promoted_revision + since_creation)
+    since_creation = max(0, now_ms - (info.created >> 16)) * rules.REVISIONS_PER_MS_MAX
+    since_epoch = (now_ms - rules.REVISIONS_EPOCH_MS) * rules.REVISIONS_PER_MS_MAX
+    return max(since_epoch, info.promoted_revision + since_creation)
 
 
 class Keyspace:

@@ -9,7 +9,7 @@ import pytest
 
 from kvnode.codec.messages import KeyspaceInfo
 from kvnode.membership.generation import first_revision
-from kvnode.shard.keyspace.history import REVISIONS_PER_MS_MAX
+from kvnode.rules import REVISIONS_PER_MS_MAX
 
 DAY_MS = 86_400_000
 CREATED_MS, LAST_MS = (int(datetime(year, 1, 1, tzinfo=UTC).timestamp()) * 1000 for year in (2027, 2057))

@@ -10,12 +10,13 @@ import pytest
 from kvnode import cluster_version
 from kvnode.config.settings import Cluster, Config, Security
 from kvnode.config.settings import Node as NodeConfig
-from kvnode.errors import UnusableDirectory, WrongCluster
+from kvnode.errors import UnknownFormat, UnusableDirectory, WrongCluster
 from kvnode.membership.bootstrap import NoCluster
 from kvnode.membership.identity import load_cluster_map, next_incarnation
 from kvnode.protocol.placement.cluster_map import ClusterMap, successor
 from kvnode.runtime.incarnations import BOOT_IDS_MAX
 from kvnode.runtime.wal_replay import IDENTITY_RECORD, Identity, Recovered, replay
+from kvnode.storage.data_format import ensure_format
 from kvnode.storage.records import NodeRecord
 from kvnode.storage.wal import Wal
 from tests.sim.disk import SimulatedDisk
@@ -84,6 +85,37 @@ def test_stored_cluster_map_takes_precedence_over_the_given_one() -> None:
     assert directory.disk.read("FORMAT").startswith(
         f"kvnode data format {cluster_version.MAX_SUPPORTED}\n".encode()
     )
+
+
+def test_directory_that_has_not_joined_accepts_another_build(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The cluster has refused the node's build, and the operator follows the advice to install its build."""
+    directory = Directory()
+    with monkeypatch.context() as other_build:
+        other_build.setattr(cluster_version, "digest_of", lambda version: 1)
+        for _ in range(2):
+            ensure_format(directory.disk, "data")
+            with pytest.raises(NoCluster):
+                directory.start()
+    ensure_format(directory.disk, "data")
+    directory.start(bootstrap_map(make_config()))
+    monkeypatch.setattr(cluster_version, "digest_of", lambda version: 1)
+    with pytest.raises(UnknownFormat, match="by other rules"):
+        ensure_format(directory.disk, "data")
+
+
+@pytest.mark.parametrize("is_lost", [True, False], ids=["lost file", "damaged line"])
+def test_member_records_its_rules_again(is_lost: bool) -> None:
+    """Otherwise every later build could open the directory."""
+    directory = Directory()
+    directory.start(bootstrap_map(make_config()))
+    intact = directory.disk.read("FORMAT")
+    if is_lost:
+        directory.disk.remove("FORMAT")
+    else:
+        directory.disk.flip_bit("FORMAT", 8 * intact.index(b"rules"))
+    ensure_format(directory.disk, "data")
+    directory.start()
+    assert directory.disk.read("FORMAT") == intact
 
 
 def test_member_name_comes_from_the_cluster_map() -> None:

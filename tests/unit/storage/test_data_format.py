@@ -17,7 +17,7 @@ from kvnode.storage.wal import Wal
 from tests.sim.disk import SimulatedDisk
 from tests.unit.storage.conftest import SEGMENT_SIZE_BYTES, Machine
 
-OWN = FormatVersion(VERSION, __version__, cluster_version.digest_of(VERSION))
+OWN = FormatVersion(VERSION, __version__)
 WHERE = "data"
 SEGMENT = "log-0000000000000001"
 
@@ -68,10 +68,8 @@ def set_segment_version(disk: Disk, version: int) -> None:
 def test_new_directory_gets_format_file(machine: Machine) -> None:
     """The file records the format and the release. The next start changes nothing."""
     ensure_format(machine.disk, WHERE)
-    assert (
-        machine.disk.read(FORMAT_NAME)
-        == f"kvnode data format {VERSION}\nwritten by kvnode {__version__}\nrules {OWN.digest:08x}\n".encode()
-    )
+    expected = f"kvnode data format {VERSION}\nwritten by kvnode {__version__}\n"
+    assert machine.disk.read(FORMAT_NAME) == expected.encode()
     before = machine.content()
     assert list(before) == [FORMAT_NAME]
     ensure_format(machine.restart(), WHERE)
@@ -105,7 +103,7 @@ def test_directory_without_format_file_has_the_format_of_its_segments(machine: M
         ),
         (
             b"kvnode data format %d\nwritten by kvnode 0.2.0\nrules 0000abcd\n" % VERSION,
-            f"by other rules ({OWN.digest:08x} instead of 0000abcd)",
+            f"by other rules ({cluster_version.digest_of(VERSION):08x} instead of 0000abcd)",
         ),
         (b"kvnode data format 7\nwhat nobody knows yet", "Install a release of kvnode that reads format 7"),
         (

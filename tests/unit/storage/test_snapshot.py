@@ -11,6 +11,11 @@ from kvnode.storage.snapshot import decode_chunk, encode_chunks
 ROWS = st.lists(st.tuples(st.binary(min_size=1, max_size=40), st.binary(max_size=300)), max_size=30)
 
 
+def test_chunk_has_its_frozen_layout() -> None:
+    """Builds with the same cluster version send snapshots to each other (invariant 37)."""
+    assert list(encode_chunks([(b"dk", b"row")], 100)) == [b"\2\0\3\0\0\0dkrow"]
+
+
 @given(ROWS, st.integers(1, 2000))
 @settings(max_examples=80)
 def test_chunks_round_trip_and_respect_size_limit(rows: list[tuple[bytes, bytes]], size_bytes: int) -> None:
