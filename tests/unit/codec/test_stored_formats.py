@@ -1,16 +1,22 @@
-"""Tests of the exact bytes of eventual writes, rows and WAL records, for integers of every width."""
+"""Tests of the exact bytes of eventual writes, rows and WAL records.
+
+They include the formats whose change a start on the frozen data directories would not notice (invariant 37).
+"""
 
 from __future__ import annotations
 
 import struct
+from pathlib import Path
 from typing import Any
 
+import google_crc32c
 import pytest
 
 from kvapi.v1.replication_pb2 import EventualWrite
 from kvnode.protocol.eventual.write import Write, decode_write
+from kvnode.runtime import wal_replay
 from kvnode.shard.version import Version, decode_version, row_of
-from kvnode.storage import records
+from kvnode.storage import records, sides, write_back
 from kvnode.types import Change, Origin
 
 EDGES = [0, *((1 << bits) + off for bits in range(1, 64) for off in (-1, 0)), (1 << 64) - 1]
@@ -76,3 +82,25 @@ def test_integers_of_every_width_encode_correctly_on_disk() -> None:
         parts: list[bytes] = []
         records.encode_into(parts, [records.EntryRecord(515, number, number ^ 1, 2, b"d")])
         assert b"".join(parts) == struct.pack("<IBHQQBc", 21, 1, 515, number, number ^ 1, 2, b"d")
+
+
+def test_node_records_have_their_frozen_kinds_and_contents() -> None:
+    """Replay skips a record of an unknown kind, so the node would start without its contents."""
+    stored = {2: b"123", 3: b'{"uid": [4, 5]}', 4: b"678", 6: b'{"1": [2, 9]}', 17: b"node", 18: b"leader"}
+    recovered = wal_replay.replay(records.NodeRecord(kind, data) for kind, data in stored.items())
+    assert (recovered.clock_bound, recovered.alive_ms) == (123, 678)
+    assert recovered.incarnations == {"uid": (4, 5)}
+    assert recovered.floors == {1: (2, 9)}
+    assert recovered.ring_records[wal_replay.NODE_EVENT_RECORD] == [b"node"]
+    assert recovered.ring_records[wal_replay.LEADERSHIP_RECORD] == [b"leader"]
+
+
+def test_side_of_a_snapshot_has_its_frozen_root() -> None:
+    assert sides.other_side(b"\x00\x03") == b"\x40\x03"
+
+
+def test_undo_file_has_its_frozen_name_and_layout(tmp_path: Path) -> None:
+    (tmp_path / "data.mdb").write_bytes(b"new pages")
+    (tmp_path / "undo").write_bytes(struct.pack("<II", 3, google_crc32c.value(b"old")) + b"old")
+    write_back.undo_interrupted_commit(str(tmp_path), may_be_in_use=False)
+    assert (tmp_path / "data.mdb").read_bytes() == b"old pages"
