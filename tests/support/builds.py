@@ -10,7 +10,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 RELEASE_0_1 = "cca3f52c11b1268742ab4fb03164a7282e16abf0"
-PREVIOUS = "012beb4b72da6533fa3e1a8dedd116d475d24bd5"
+PREVIOUS = "3478def3f1e9ea2efc1dfbb709706168c4eb4091"
 """The earliest commit that supports this build's oldest cluster version. See tests/frozen/README.md."""
 
 
