@@ -61,6 +61,7 @@ def test_each_rule_is_part_of_the_digest(name: str, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.thorough
+@pytest.mark.interpreted  # A compiled module has no docstring.
 def test_logs_have_every_command_and_every_kind_of_row() -> None:
     operations: set[str] = set()
     prefixes: set[bytes] = set()
