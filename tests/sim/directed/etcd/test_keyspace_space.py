@@ -263,7 +263,7 @@ async def test_burst_of_writes_leaves_half_of_the_reserve(
     measuring = asyncio.create_task(measure())
     await fill(write, writers=12)
     measuring.cancel()
-    capacity = spaces[0].capacity
+    capacity = spaces[0].measured.capacity
     assert capacity.limit_bytes // 2 < peak_bytes < capacity.limit_bytes + capacity.reserve_bytes // 2
     await etcd.call("DeleteRange", **ALL)
     await await_room(etcd)
