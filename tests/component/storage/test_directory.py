@@ -14,6 +14,7 @@ import pytest
 
 from kvcommon import portable
 from kvnode.errors import UnknownFormat, UnusableDirectory
+from kvnode.storage import data_format
 from kvnode.storage.directory import find_problem, lock_data_dir
 
 NOBODY = 65534
@@ -93,7 +94,7 @@ def test_directory_of_unknown_format_is_left_unchanged_and_unlocked(
     with pytest.raises(UnknownFormat, match=f"{tmp_path} has data format 9"):
         lock_data_dir(tmp_path)
     assert [entry.name for entry in tmp_path.iterdir()] == ["FORMAT"]
-    (tmp_path / "FORMAT").write_text("kvnode data format 3\n")
+    (tmp_path / "FORMAT").write_text(f"kvnode data format {data_format.VERSION}\n")
     taken(tmp_path)
 
 

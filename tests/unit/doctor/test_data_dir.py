@@ -15,6 +15,7 @@ from kvnode.doctor.finding import Severity
 from kvnode.doctor.probe import ProbeResult
 from kvnode.runtime.wal_replay import MAP_RECORD, Identity
 from kvnode.shard.row_layout import META
+from kvnode.storage import data_format
 from kvnode.storage.disk import Disk, lock_directory
 from kvnode.storage.records import EntryRecord, NodeRecord
 from kvnode.storage.store import LmdbStore
@@ -87,7 +88,7 @@ def test_wal_check_is_skipped_if_the_node_starts_during_it(tmp_path: Path) -> No
 def test_empty_or_missing_data_dir_is_not_a_problem(tmp_path: Path) -> None:
     found = check_contents(make_target(tmp_path), is_running=False)
     assert [finding.found for finding in found] == [
-        "3: no FORMAT yet; the next start writes it",
+        f"{data_format.VERSION}: no FORMAT yet; the next start writes it",
         "empty: this node has not started yet",
     ]
     assert not list(tmp_path.iterdir())
@@ -220,5 +221,5 @@ def test_read_only_disk_ignores_all_writes(tmp_path: Path) -> None:
     disk.remove("FORMAT")
     disk.release_ballast()
     assert disk.restore_ballast()
-    assert disk.read("FORMAT").startswith(b"kvnode data format 3")
+    assert disk.read("FORMAT").startswith(b"kvnode data format %d" % data_format.VERSION)
     assert state_of(tmp_path) == before
