@@ -27,6 +27,7 @@ HOOKED = {
     "kvnode/protocol/lease_clock.py": ("LeaseClock", ("read",)),
     "kvnode/protocol/raft/core.py": ("Raft", ("on_heartbeat", "on_request_vote")),
     "kvnode/routing/leader_client.py": ("LeaderClient", ("ask",)),
+    "kvnode/routing/read_index.py": ("ReadIndexes", ("_index_of", "request")),
     "kvnode/shard/event_buffer.py": ("EventBuffer", ("evict",)),
     "kvnode/shard/eventual_writes.py": ("EventualWrites", ("_apply",)),
     "kvnode/shard/prepared_transactions.py": ("PreparedTransactions", ("_end", "_vote")),

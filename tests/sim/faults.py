@@ -23,11 +23,14 @@ from .named_crash_points import (
 from .network import LinkQuality
 from .targeted_faults import (
     BUSY_LEADER_DIES,
+    COMMIT_INTERRUPTED,
     LEADER_DIVERGES,
     LEADER_LOSES_ACKS,
     LEADER_STALLS,
     MEMBER_MISSES_CHANGES,
     TARGETED,
+    VOTES_DELAYED,
+    WRITES_STRANDED,
     TargetedFaults,
 )
 from .workloads.membership import Operators
@@ -127,6 +130,10 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "contention": (LEADER_STALLS,),
     "absence": (MEMBER_MISSES_CHANGES,),
     "paused-holders": (),
+    "recovery": (COMMIT_INTERRUPTED,),
+    "split-votes": (VOTES_DELAYED,),
+    "stranded-writes": (WRITES_STRANDED,),
+    "resumes": (LEADER_STALLS,),
 }
 EXTRA_CRASH_POINTS = {
     "backup": BACKUP_POINTS,

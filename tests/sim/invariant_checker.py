@@ -159,6 +159,7 @@ class InvariantChecker:
         node.core.wal.write = write_and_note  # type: ignore[method-assign]
         self._world.crash_points.watch_log(sim, node)
         self.raft_invariants.on_start(sim, node)
+        self.raft_invariants.watch_follower_reads(sim, node)
         watch_backups(self._world, sim, node)
         self.txn_invariants.watch_pushes(sim, node)
         for replica in node.replicas.values():

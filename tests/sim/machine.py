@@ -321,7 +321,12 @@ class SimNode:
     async def _handle(self, request: Any) -> Any:
         assert self.node is not None
         at_arrival = self.world.checker.log_at_arrival(self, request)
+        members = self.node.map.members
         response = await self.node.peer_handler.handle(request)
+        sender = request.message.from_node
+        if type(request) is not members_pb2.JoinRequest and all(each.name != sender for each in members):
+            message = f"{self.name} answered the {type(request).__name__} of {sender}"
+            self.world.violate("a node serves only the members in its map", message)
         self.world.checker.check_peer_response(self, request, response, at_arrival)
         return response
 

@@ -7,7 +7,7 @@ random numbers, so they do not affect the run.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvapi.v1 import election_pb2
 from kvnode.protocol.raft.role import Role
@@ -69,6 +69,30 @@ class RaftInvariants:
         replica.ready = ready_and_check  # type: ignore[method-assign]
 
     # ---- Strong reads ----
+
+    def watch_follower_reads(self, sim: SimNode, node: Node) -> None:
+        """Check that a follower's read index covers what any replica had applied when the read arrived."""
+        indexes = node.serving.local.read_indexes
+        request = indexes.request
+        index_of = indexes._index_of
+        applied_by_call = dict[object, Index]()
+
+        def request_and_note(replica: Replica, leader: NodeName, waiter: Any, deadline: Seconds) -> None:
+            request(replica, leader, waiter, deadline)
+            if not replica.is_leader:
+                applied_by_call[indexes._latest[replica.shard]] = self._applied.get(replica.shard, 0)
+
+        def index_and_check(shared: Any, outcome: Any) -> Index:
+            applied = applied_by_call.pop(shared, 0)
+            index = index_of(shared, outcome)
+            if index < applied:
+                where = f"follower {sim.name}, shard {shared.replica.shard}"
+                message = f"{where}: read index {index}, but {applied} was already applied"
+                self._world.violate("a strong read sees what was applied before it", message)
+            return index
+
+        indexes.request = request_and_note  # type: ignore[method-assign]
+        indexes._index_of = index_and_check  # type: ignore[method-assign]
 
     def _check_reads(
         self, sim: SimNode, replica: Replica, waiting: dict[object, _Read], now: Seconds

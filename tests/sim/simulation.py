@@ -101,6 +101,10 @@ class Mix(NamedTuple):
     """True if all transactions use the same few keys, which also get many eventual writes."""
     holder_pause_probability: float = 0.0
     """The probability that a process is paused beyond the TTL of a lock that it has just acquired."""
+    resume_probability: float = 0.0
+    """The probability that a watch is resumed after a row of its snapshot or after a tentative event."""
+    extra_nodes_min: int = 0
+    """The minimum number of initial members beyond the replication factor."""
     fault_time_s_max: float = 20.0
 
 
@@ -136,8 +140,22 @@ MIXES = {
     "paused-holders": Mix(
         holders=3, holder_pause_probability=0.3, is_light=True, think_time_factor=5.0, fault_time_s_max=12.0
     ),
+    "recovery": Mix(
+        transactions=True, is_contended=True, write_order=True, is_light=True, fault_time_s_max=12.0
+    ),
+    "split-votes": Mix(is_light=True, think_time_factor=5.0),
+    "stranded-writes": Mix(extra_nodes_min=2, is_light=True, think_time_factor=5.0, fault_time_s_max=10.0),
+    "resumes": Mix(
+        transactions=True,
+        is_contended=True,
+        watchers=5,
+        resume_probability=0.2,
+        is_light=True,
+        think_time_factor=3.0,
+        fault_time_s_max=6.0,
+    ),
 }
-CROSS_SHARD = ("transactions", "backup", "contention", "hostile-tenant", "write-order")
+CROSS_SHARD = ("transactions", "backup", "contention", "hostile-tenant", "write-order", "recovery", "resumes")
 """The scenarios that need several shards."""
 BOUNDS = {**dict.fromkeys(KEYSPACES, SMALL_FOR_KEYSPACES), "hostile-tenant": SMALL_RESULTS}
 """The limits that a scenario shrinks in every run."""
@@ -217,6 +235,7 @@ class Simulation:
         self.legacy: Legacy | None = None
         """The data and tokens that survive the first cluster of a migration."""
         nodes, factor = rng.choice(((3, 3), (3, 3), (4, 3), (5, 3), (5, 5)))
+        nodes = max(nodes, factor + mix.extra_nodes_min)
         shards = rng.choice((2, 3, 4) if scenario in CROSS_SHARD else (1, 2, 4))
         leases = True if scenario == "leases" else None
         spares = (
@@ -269,7 +288,7 @@ class Simulation:
         self.sums = SumWorkload(
             self.world, clients=self.world.loop.random("sums").choice((2, 4, 8)) * mix.sums
         )
-        self.watchers = Watchers(self.world, clients=mix.watchers)
+        self.watchers = Watchers(self.world, clients=mix.watchers, resume_probability=mix.resume_probability)
         self.holders = LockWorkload(
             self.world, clients=mix.holders, pause_probability=mix.holder_pause_probability
         )

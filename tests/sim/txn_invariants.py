@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvapi.v1 import two_phase_commit_pb2
 from kvnode.codec.messages import DecideRequest, RequestId
+from kvnode.protocol.two_phase_commit.locks import deletion_of
 from kvnode.types import Index, Shard, Txn
 from tests.support.messages import to_library
 
@@ -48,6 +49,10 @@ class Footprint:
         """Return True if the key is in the footprint."""
         return key in self._keys or any(key.startswith(prefix) for prefix in self._prefixes)
 
+    def samples(self) -> list[bytes]:
+        """Return the single keys, and the first key of each range."""
+        return [*self._keys, *self._prefixes]
+
 
 class TxnInvariants:
     """Checks the transaction invariants during one run."""
@@ -63,6 +68,8 @@ class TxnInvariants:
         """For each transaction, the shards that have voted, each with the number of participants."""
         self._ended: dict[tuple[int, bytes], dict[Shard, None]] = {}
         """For each transaction, the shards that have logged an outcome or refused their vote."""
+        self._voted_at: dict[tuple[Shard, Txn], Index] = {}
+        self._resolved_at: dict[tuple[Shard, Txn], Index] = {}
         self._executed: dict[tuple[Shard, int, bytes, int], Index] = {}
         self._written: dict[tuple[Shard, bytes, bytes], Index] = {}
         self.values_are_unique = True
@@ -97,11 +104,15 @@ class TxnInvariants:
         resolve = machine._prepared._end
         record = machine._results.record
         vote = machine._prepared._vote
+        self._check_loaded(sim, replica)
 
         def vote_and_note(index: Index, txn: Txn, prepare: Any) -> Any:
             result = vote(index, txn, prepare)
             if txn in machine.transactions.prepared:
                 self._votes.setdefault(txn, {})[shard] = len(prepare.participants)
+                if (shard, txn) not in self._voted_at:
+                    self._voted_at[shard, txn] = index
+                    self._check_locked(sim, replica, txn)
             return result
 
         def write_and_check(key: bytes, value: bytes | None, old: Any, **fields: Any) -> None:
@@ -120,6 +131,10 @@ class TxnInvariants:
             ended = self._ended.setdefault((name.start, name.id), {})
             ended[shard] = None
             if prepared is not None:
+                self._resolved_at[shard, name] = index
+                if end.committed and end.succeeded and not prepared.matched:
+                    message = f"{sim.name}, shard {shard}: {name} takes its first branch"
+                    self._world.violate("a failed comparison selects the second branch", message)
                 anchor = prepared.command.anchor
                 votes = self._votes.get((name.start, name.id), {})
                 is_early = end.early is not None and len(votes) == len(prepared.command.participants)
@@ -147,6 +162,44 @@ class TxnInvariants:
         machine._prepared._end = end_and_check  # type: ignore[method-assign]
         machine._results.record = record_and_check  # type: ignore[method-assign]
 
+    def _check_loaded(self, sim: SimNode, replica: Replica) -> None:
+        """Check that the state after a restart or a snapshot has the votes and locks of its log index."""
+        machine = replica.machine
+        applied = machine.applied
+        where = f"{sim.name}, shard {replica.shard} at {applied}"
+        unresolved = [
+            txn
+            for (shard, txn), index in self._voted_at.items()
+            if shard == replica.shard and index <= applied < self._resolved_at.get((shard, txn), applied + 1)
+        ]
+        loaded = list(machine.transactions.prepared)
+        if loaded != unresolved:
+            self._world.violate("loaded state has its votes", f"{where}: {loaded}, expected {unresolved}")
+        for txn in loaded:
+            self._world.counts["votes loaded"] += 1
+            self._check_locked(sim, replica, txn)
+        for name, keyspace in machine.keyspaces.by_name.items():
+            if (
+                keyspace.deletion is not None
+                and deletion_of(keyspace.prefix) not in machine.transactions.locks
+            ):
+                self._world.violate("an unfinished deletion locks its keyspace", f"{where}: {name}")
+
+    def _check_locked(self, sim: SimNode, replica: Replica, txn: Txn) -> None:
+        """Check that a prepared transaction holds a lock on everything that its vote depends on."""
+        held = replica.machine.transactions.locks.held(txn)
+        for key in self._footprint(replica, txn).samples():
+            if not held.cover_any([key]):
+                message = f"{sim.name}, shard {replica.shard}: {txn} has no lock on {key!r}"
+                self._world.violate("a prepared transaction holds its locks", message)
+
+    def _footprint(self, replica: Replica, txn: Txn) -> Footprint:
+        key = (replica.shard, txn)
+        if key not in self._footprints:
+            part = replica.machine.transactions.prepared[txn].command.part
+            self._footprints[key] = Footprint(to_library(part))
+        return self._footprints[key]
+
     def _check_written_once(self, sim: SimNode, shard: Shard, key: bytes, value: bytes, index: Index) -> None:
         """Check that a value is written only once. Values are unique, so a repeat is an applied retry."""
         first = self._written.setdefault((shard, key, value), index)
@@ -160,13 +213,8 @@ class TxnInvariants:
         """Check that no key of a prepared transaction changes until it is resolved (strict two-phase
         locking).
         """
-        for txn, prepared in replica.machine.transactions.prepared.items():
-            footprint = self._footprints.get((replica.shard, txn))
-            if footprint is None:
-                footprint = self._footprints[replica.shard, txn] = Footprint(
-                    to_library(prepared.command.part)
-                )
-            if footprint.has(key):
+        for txn in replica.machine.transactions.prepared:
+            if self._footprint(replica, txn).has(key):
                 message = f"{sim.name}, shard {replica.shard}: {key!r} was written while locked by {txn}"
                 self._world.violate("a prepared transaction's keys do not change", message)
 

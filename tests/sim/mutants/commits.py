@@ -29,7 +29,7 @@ MUTANTS = (
     Mutant(
         "last-decision-wins",
         "A push appends ABORT to the anchor's log even after a COMMIT, and the later record wins.",
-        ("transactions", "mixed"),
+        ("recovery", "transactions", "mixed"),
         (
             Change(
                 f"{PROTOCOL}.participant",
@@ -55,7 +55,7 @@ MUTANTS = (
     Mutant(
         "push-aborts-with-all-votes",
         "A push aborts every undecided transaction, although it may have been acknowledged.",
-        ("transactions", "mixed"),
+        ("recovery", "transactions", "mixed"),
         (
             Change(
                 f"{PROTOCOL}.push",
@@ -73,19 +73,19 @@ MUTANTS = (
     Mutant(
         "push-ignores-comparisons",
         "A push commits the first branch even if a comparison has failed.",
-        ("transactions", "mixed"),
+        ("recovery", "transactions", "mixed"),
         (Change(f"{PROTOCOL}.push", "request.succeeded = bool(succeeded)", "request.succeeded = True"),),
     ),
     Mutant(
         "push-ignores-early-commit",
         "A push takes a participant's early commit for a refusal, and makes the anchor abort.",
-        ("transactions", "mixed"),
+        ("recovery", "transactions", "mixed"),
         (Change(f"{PROTOCOL}.push", "    if early is not None:\n", "    if False:\n"),),
     ),
     Mutant(
         "early-commit-not-kept",
         "A participant evicts an early commit before the anchor has decided, so a push aborts the rest.",
-        ("transactions", "mixed"),
+        ("recovery", "transactions", "mixed"),
         (
             Change(TRANSACTIONS, "        elif outcome.early is not None:\n", "        elif False:\n"),
             Change(
@@ -131,7 +131,7 @@ MUTANTS = (
         "compared-keys-not-locked",
         "A transaction does not lock the keys that it only compares, so a comparison that held at the "
         "prepare may be false at the commit.",
-        ("transactions", "calm"),
+        ("recovery", "transactions", "calm"),
         (
             Change(
                 EVALUATE,
@@ -143,7 +143,7 @@ MUTANTS = (
     Mutant(
         "range-locks-not-taken",
         "A transaction does not lock the ranges that it reads, which allows phantoms (SurrealKV issue 28).",
-        ("transactions", "calm"),
+        ("recovery", "transactions", "calm"),
         (Change(EVALUATE, "else (), tuple(ranges))", "else (), ())"),),
     ),
     Mutant(
@@ -217,7 +217,7 @@ MUTANTS = (
         "ended-transactions-without-horizon",
         "A shard evicts a transaction's outcome without advancing its horizon, so a late prepare holds its "
         "locks forever or commits.",
-        ("transactions", "crash-points"),
+        ("recovery", "transactions", "crash-points"),
         (
             Change(
                 TRANSACTIONS,
@@ -247,14 +247,14 @@ MUTANTS = (
     Mutant(
         "locks-released-by-restart",
         "A restart does not reacquire the locks of prepared transactions.",
-        ("transactions", "mixed"),
+        ("recovery", "transactions", "mixed"),
         (Change(TRANSACTIONS, "held, locks_of(held.part))", "held, Locks())"),),
     ),
     Mutant(
         "revision-of-the-decision",
         "A transaction's writes are ordered against eventual writes by the index of the prepare instead of "
         "the decision, so conflicts with writes in between are resolved wrongly.",
-        ("contention", "transactions", "mixed"),
+        ("recovery", "contention", "transactions", "mixed"),
         (
             Change(
                 "kvnode.shard.prepared_transactions",

@@ -54,7 +54,7 @@ MUTANTS = (
     Mutant(
         "vote-twice-in-a-term",
         "A voter does not check whether it has already voted in this term.",
-        ("partitions", "crashes", "mixed"),
+        ("split-votes", "partitions", "crashes", "mixed"),
         (
             Change(
                 CANDIDATE,
@@ -92,7 +92,7 @@ MUTANTS = (
         "up-to-date-by-length",
         "A voter compares logs by length instead of by their last term first, so an old leader's longer log "
         "wins.",
-        ("partitions", "mixed", "crashes"),
+        ("split-votes", "partitions", "mixed", "crashes"),
         (
             Change(
                 "kvnode.protocol.raft.log",
@@ -131,7 +131,7 @@ MUTANTS = (
         "vote-not-persisted",
         "A replica persists its hard state only when the term changes, and not for a vote in a known term "
         "(xraft issue 29).",
-        ("partitions", "crashes", "mixed"),
+        ("split-votes", "partitions", "crashes", "mixed"),
         (
             Change(
                 CORE,

@@ -129,7 +129,7 @@ MUTANTS = (
         "collected-deletion-undone",
         "An eventual write that predates a garbage-collected tombstone resurrects the key, like zombie rows "
         "in Cassandra and ScyllaDB.",
-        ("partitions", "mixed", "crashes"),
+        ("stranded-writes", "partitions", "mixed", "crashes"),
         (
             Change(
                 CONFLICT,

@@ -149,7 +149,7 @@ MUTANTS = (
         "eventual-writes-not-handed-on",
         "A removed replica does not hand off its pending eventual writes, so those that no other replica "
         "has are lost.",
-        ("members",),
+        ("stranded-writes", "members"),
         (Change(REPLICA_MANAGER, "        await self._hand_off_pending(replica)\n", ""),),
     ),
     # ---- cluster membership --------------------------------------------------------------------------------
@@ -157,7 +157,7 @@ MUTANTS = (
         "removed-member-comes-back",
         "A node that was removed while it was down is accepted as a member when it restarts, and never "
         "learns of its removal (KAFKA-19850).",
-        ("members",),
+        ("stranded-writes", "members"),
         (
             Change(
                 HEADER,

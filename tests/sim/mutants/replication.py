@@ -178,7 +178,7 @@ MUTANTS = (
     Mutant(
         "snapshot-without-votes",
         "A snapshot omits prepared transactions and their locks.",
-        ("transactions", "mixed", "crashes"),
+        ("recovery", "transactions", "mixed", "crashes"),
         (Change(SNAPSHOTS, "if not row[0].startswith(LOCAL))", 'if not row[0].startswith((LOCAL, b"p")))'),),
     ),
     Mutant(

@@ -10,7 +10,7 @@ SCAN = "kvnode.watch.scan"
 
 
 def _mutant(name: str, description: str, module: str, old: str, new: str) -> Mutant:
-    return Mutant(name, description, ("watches",), (Change(module, old, new),))
+    return Mutant(name, description, ("resumes", "watches"), (Change(module, old, new),))
 
 
 MUTANTS = (
@@ -106,7 +106,7 @@ MUTANTS = (
         "write-overtakes-transaction",
         "A watch delivers a transaction over shards when it is applied, after writes that followed its "
         "acknowledgement.",
-        ("write-order", "watches"),
+        ("recovery", "write-order", "watches"),
         (
             Change(WATCHER, "moved = history.vote_positions(commits, first, end)", "moved = {}"),
             Change(

@@ -200,8 +200,12 @@ class Consumer:
 class Watchers:
     """A workload of clients that run watches or a mirror, and one writer."""
 
-    def __init__(self, world: World, clients: int) -> None:
-        """Create a workload with `clients` watching clients. The first one runs a mirror."""
+    def __init__(self, world: World, clients: int, resume_probability: float = 0.0) -> None:
+        """Create a workload with `clients` watching clients. The first one runs a mirror.
+
+        `resume_probability` applies after each row of a snapshot and after each tentative event.
+        """
+        self._resume_probability = resume_probability
         self._world = world
         self._clients = clients
         self._tasks: list[asyncio.Task[None]] = []
@@ -289,7 +293,8 @@ class Watchers:
         """Consume the watch for a random time. Return True if it has reached the final write."""
         rng = client.rng
         loop = self._world.loop
-        until = loop.now + rng.choice((0.1, 0.3, 1.0, 3.0, 10.0, math.inf))
+        durations_s = (0.3, 1.0) if self._resume_probability else (0.1, 0.3, 1.0, 3.0, 10.0, math.inf)
+        until = loop.now + rng.choice(durations_s)
         pause_chance = rng.choice((0.0, 0.0, 0.01, 0.1))
         consumer.on_step(None, watch.resume_token)
         while (
@@ -314,6 +319,10 @@ class Watchers:
                 and until < math.inf
                 and rng.random() < 0.1
             ):
+                return False
+            is_unsettled = isinstance(change, Change) and (consumer.syncing or change.kv.tentative)
+            if is_unsettled and self._resume_probability and rng.random() < self._resume_probability:
+                self._world.counts["watches interrupted in a snapshot or after a tentative event"] += 1
                 return False
             if rng.random() < pause_chance:
                 await self._world.sleep(rng.expovariate(1 / 0.5))
