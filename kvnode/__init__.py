@@ -8,7 +8,7 @@ __version__ = "0.2.0"
 def is_compiled() -> bool:
     """Return True if the hot paths of the server and of its transport are extension modules.
 
-    The pure Python wheel and an editable installation run the same code up to three times slower.
+    The pure Python wheel and an editable installation run the same code more slowly.
     """
     specs = map(find_spec, ("kvnode.types", "kvwire.core.frames"))
     return all(spec is not None and not str(spec.origin).endswith(".py") for spec in specs)

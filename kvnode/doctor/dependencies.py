@@ -25,7 +25,7 @@ def check_software(transport: str) -> list[Finding]:
         found = f"{what}; {' and '.join(slow)} without compiled code: the node is several times slower"
         return [warning(NAME, found, "Install wheels that are built for this platform and this Python")]
     if not is_compiled():
-        return [ok(NAME, what, "A compiled build is up to three times as fast; `make dist` builds one")]
+        return [ok(NAME, what, "A compiled build is faster; `make dist` builds one")]
     return [ok(NAME, what)]
 
 

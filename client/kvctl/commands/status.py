@@ -127,7 +127,7 @@ def interpreted_notes(nodes: Nodes) -> list[str]:
     """Return a note that names the nodes without compiled code, if there are any."""
     statuses = successes(nodes).values()
     names = [status.node.name for status in statuses if status.HasField("compiled") and not status.compiled]
-    return [f"not compiled, and therefore up to three times slower: {', '.join(names)}"] if names else []
+    return [f"not compiled, and therefore slower: {', '.join(names)}"] if names else []
 
 
 def snapshots_table(nodes: Nodes) -> Table:

@@ -127,7 +127,7 @@ def test_status_names_the_nodes_that_are_not_compiled() -> None:
         for name, compiled in (("n1", True), ("n2", False), ("n3", None))
     }
     assert [row[-1] for row in nodes_table(nodes).rows] == ["1.0 compiled", "1.0 interpreted", "1.0"]
-    assert interpreted_notes(nodes) == ["not compiled, and therefore up to three times slower: n2"]
+    assert interpreted_notes(nodes) == ["not compiled, and therefore slower: n2"]
 
 
 def test_status_notes_suspicions_and_the_gossiped_states_of_nodes_that_do_not_respond(
