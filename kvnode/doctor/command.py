@@ -9,6 +9,7 @@ needs the probes' results because it is skipped while the node is running.
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -128,8 +129,14 @@ def _progress(message: str) -> Iterator[None]:
 
 
 def _print_report(findings: list[Finding], output: str, about: dict[str, str], title: str) -> int:
-    if output == "json":
-        print(report.as_json(findings, **about))
-    else:
-        report.show(findings, title, sys.stdout)
+    try:
+        if output == "json":
+            print(report.as_json(findings, **about))
+        else:
+            report.show(findings, title, sys.stdout)
+        sys.stdout.flush()
+    except BrokenPipeError:
+        # A reader such as `head` has exited. Discard the rest, or the flush at exit would fail too.
+        with open(os.devnull, "wb") as null:
+            os.dup2(null.fileno(), sys.stdout.fileno())
     return PROBLEMS if any(finding.severity is Severity.PROBLEM for finding in findings) else HEALTHY

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import io
 import json
+import os
+from contextlib import redirect_stdout
 from pathlib import Path
 
 import pytest
@@ -94,6 +96,14 @@ def test_invalid_configuration_reports_every_error_and_exits_with_1(
     assert printed.splitlines()[-1].endswith(": 3 problems, 0 warnings, 0 ok, 1 skipped")
     assert main(["doctor", "--config", str(path), "-o", "json"]) == 1
     assert json.loads(capsys.readouterr().out)["problems"] == 3
+
+
+@pytest.mark.parametrize("output", ["table", "json"])
+def test_closed_pipe_does_not_change_the_exit_code(tmp_path: Path, output: str) -> None:
+    reader, writer = os.pipe()
+    os.close(reader)
+    with open(writer, "w", encoding="utf-8") as pipe, redirect_stdout(pipe):
+        assert main(["doctor", "--config", str(tmp_path / "missing.toml"), "-o", output]) == 1
 
 
 @pytest.mark.parametrize("arguments", [["--user", "no-such-user"], ["-o", "yaml"], ["--what"]])
