@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any, TypeAlias
 
 import kvwire
+from kvnode.api.auth.authorization import Authorization
 from kvnode.errors import KvnodeError
 from kvnode.grpc_status import finish
 from kvnode.observability.rpc import Metadata, Trailers, headers_of
@@ -30,6 +31,9 @@ class ClientCall(Call):
         self.metadata = metadata
         self.last_check: Callable[[bytes | KvnodeError], bytes | KvnodeError] | None = None
         """Authorizes the outcome, and returns what may be sent in its place."""
+
+    def on_authorized(self, authorization: Authorization) -> None:
+        """Do nothing. The authorization holds the request, which an unread response must not keep."""
 
     def checked(self, outcome: bytes | KvnodeError) -> bytes | KvnodeError:
         """Return what to send for an outcome. Nothing else may run between this call and the sending."""
@@ -96,6 +100,11 @@ class AwaitedCall(ClientCall):
         """The serialized response or the error, and the trailing metadata. Pass the first to `checked`."""
         self.claim: Claim | None = None
         """The room of a large response. The handler must release it when the response has been sent."""
+        self.authorization: Authorization | None = None
+
+    def on_authorized(self, authorization: Authorization) -> None:
+        """Keep the authorization for a handler that cannot send the outcome at once."""
+        self.authorization = authorization
 
     def release_when_sent(self, claim: Claim) -> None:
         """Leave the claim to the handler."""

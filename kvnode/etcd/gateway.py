@@ -23,7 +23,7 @@ from kvnode.etcd.calls import embed
 from kvnode.etcd.cluster import VERSION
 from kvnode.etcd.errors import etcd_status
 from kvnode.etcd.services import AUTHENTICATE, METHODS, EtcdMethod
-from kvnode.etcd.session import Backend, Session
+from kvnode.etcd.session import Backend, Session, check_still_allowed
 from kvnode.grpc_status import CODES
 from kvnode.runtime.http_server import PLAIN_TEXT, Headers, HttpConnection, ProtocolViolation, Request
 from kvnode.shard.keyspace.history import ACTIVE
@@ -119,7 +119,7 @@ class Gateway:
         else:
             argument = await _read_request(connection, method, size_bytes_max)
         if method.response_streaming:
-            await _send_stream(connection, method, method.handler(session, argument))
+            await _send_stream(connection, session, method, method.handler(session, argument))
         else:
             response = await method.handler(session, argument)
             if len(response) > RESPONSE_SIZE_BYTES_MAX and _is_write(method, argument):
@@ -129,7 +129,7 @@ class Gateway:
                     f"gateway's limit of {RESPONSE_SIZE_BYTES_MAX}; leave out prev_kv, or use gRPC",
                     executed="true",
                 )
-            body = await _render(connection, method, response)
+            body = await _render(connection, session, method, response)
             del response  # The client may take long to read the body.
             await connection.respond(200, JSON, body)
 
@@ -215,12 +215,15 @@ async def _read_requests(connection: HttpConnection, method: EtcdMethod) -> Asyn
 
 
 async def _send_stream(
-    connection: HttpConnection, method: EtcdMethod, responses: AsyncGenerator[bytes, None]
+    connection: HttpConnection, session: Session, method: EtcdMethod, responses: AsyncGenerator[bytes, None]
 ) -> None:
     """Send one chunk for each response, because some clients parse each chunk by itself."""
     async with aclosing(responses):
         async for response in responses:
-            chunk = await _render(connection, method, response, b'{"result":', b"}\n")
+            try:
+                chunk = await _render(connection, session, method, response, b'{"result":', b"}\n")
+            except KvnodeError as error:
+                raise session.stream_ending(error) from None
             await connection.send_chunk(200, JSON, chunk)
             del response, chunk  # The next response may be hours away.
             connection.hold("response", 0)
@@ -229,7 +232,12 @@ async def _send_stream(
 
 
 async def _render(
-    connection: HttpConnection, method: EtcdMethod, response: bytes, before: bytes = b"", after: bytes = b""
+    connection: HttpConnection,
+    session: Session,
+    method: EtcdMethod,
+    response: bytes,
+    before: bytes = b"",
+    after: bytes = b"",
 ) -> bytearray:
     """Return the JSON of a serialized response. A large one takes turns with other work."""
     if len(response) > RESPONSE_SIZE_BYTES_MAX:
@@ -238,6 +246,7 @@ async def _render(
             f"{RESPONSE_SIZE_BYTES_MAX}; read the range in pages with a limit, or use gRPC",
             kind=ErrorKind.TOO_MUCH_WORK,
         )
+    authorization = session.response_authorization
     text = bytearray(before)
     turn_end = RENDERED_PER_TURN_BYTES
     for piece in gateway_json.render(method.response.FromString(response)):
@@ -246,6 +255,7 @@ async def _render(
             turn_end = len(text) + RENDERED_PER_TURN_BYTES
             connection.hold("response", 2 * len(response) + len(text))  # It exists serialized and parsed.
             await asyncio.sleep(0)
+            check_still_allowed(authorization)
     text += after
     connection.hold("response", len(response) + len(text))
     return text

@@ -34,7 +34,7 @@ from kvnode.codec.messages import (
     KeyspaceRequest,
 )
 from kvnode.errors import ErrorKind, KeyspaceError, KvnodeError, Unavailable
-from kvnode.etcd.session import Backend, Session, library_header
+from kvnode.etcd.session import Backend, Session, check_still_allowed, library_header
 from kvnode.shard.keyspace.commands import DELETE_EVENT
 from kvnode.shard.keyspace.evaluate import COMPARE_CREATE, COMPARE_MOD, DESCEND, SORT_CREATE
 
@@ -123,9 +123,8 @@ async def _acquire(
     key = b"%b/%x" % (name, lease)
     backend = session.backend
     # The write outlasts a cancelled call, because only its result tells whether the call must delete the key.
-    entering = backend.tasks.start(
-        _enter(replace(session, deadline=None, sender=None), key, lease, value), "enter a queue"
-    )
+    writer = replace(session, deadline=None, sender=None)
+    entering = backend.tasks.start(_enter(writer, key, lease, value), "enter a queue")
     if entering is None:
         raise Unavailable(f"{backend.me} is stopping; use another node")
     try:
@@ -136,6 +135,7 @@ async def _acquire(
         while (found := await _range(session, earlier)).kvs:
             await _next_events(session, found.header, KeyspaceChanges(key=found.kvs[0].key, no_put=True))
         own = await _range(session, EtcdRangeRequest(key=key))
+        check_still_allowed(writer.response_authorization)  # Waiting has needed only read permission.
     except BaseException:
         backend.tasks.start(_leave(backend, key, entering), "leave a queue")
         raise
@@ -176,17 +176,13 @@ async def _events(
     session: Session, after: EtcdRangeResponse, asked: KeyspaceChanges
 ) -> AsyncGenerator[tuple[EtcdResponseHeader, EtcdEvent], None]:
     """Yield the events after a read, until the history that they need has been compacted."""
-    backend = session.backend
-    request = KeyspaceRequest(keyspace=backend.keyspace, changes=asked)
-    authorization = session.authorization(backend.authorizer, request)
     header = after.header
     while (response := await _next_events(session, header, asked)).events:
         header = response.header
         assert header is not None
         for event in response.events:
             # Invariant 27: the rules may have changed while the client was reading the previous event.
-            if (denial := authorization.denial()) is not None:
-                raise denial
+            check_still_allowed(session.response_authorization)
             yield header, event
 
 

@@ -78,10 +78,13 @@ def _session_of(backend: Backend, method: EtcdMethod, context: Any) -> Session:
 
 
 async def _serve_unary(backend: Backend, method: EtcdMethod, message: bytes, context: Any) -> Any:
+    session = _session_of(backend, method, context)
     try:
-        return await method.handler(_session_of(backend, method, context), message)
+        return await method.handler(session, message)
     except KvnodeError as error:
         await context.abort(*grpc_ending(error))
+    finally:
+        session.response_authorization = None  # An unread response must not keep its request in memory.
 
 
 async def _serve_stream(

@@ -16,13 +16,14 @@ from google.protobuf.message import DecodeError
 
 from kvapi.v1 import etcd_pb2 as pb
 from kvnode import limits
+from kvnode.api.auth.authorization import Authorization
 from kvnode.api.methods import KEEP_ALIVE
 from kvnode.codec import protobuf
 from kvnode.codec.messages import EtcdRangeRequest, EtcdRangeResponse, KeyspaceRequest
 from kvnode.errors import ErrorKind, InvalidRequest, KeyspaceError, KvnodeError
 from kvnode.etcd import cluster, locks
 from kvnode.etcd.calls import embed, unwrap
-from kvnode.etcd.session import Session
+from kvnode.etcd.session import Session, check_still_allowed
 from kvnode.etcd.watch import watch
 from kvnode.shard.keyspace.evaluate import DESCEND
 
@@ -32,6 +33,7 @@ KEEP_ALIVE_SIZE_BYTES_MAX: Final = 1_024
 STREAM_PAGE_KEYS: Final = 1_000
 STREAM_PAGE_SIZE_BYTES: Final = 4 * 1024 * 1024
 """The size that a response of `RangeStream` aims at."""
+_Renewed = tuple[bytes | KvnodeError, Authorization | None]
 
 
 class EtcdMethod(NamedTuple):
@@ -82,15 +84,16 @@ async def _observe(session: Session, message: bytes) -> AsyncIterator[bytes]:
 async def _keep_alive(session: Session, requests: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     """Renew the leases of a stream concurrently, and answer in the order of the requests."""
     loop = session.backend.loop
-    renewals: asyncio.Queue[asyncio.Task[bytes | KvnodeError] | None] = asyncio.Queue()
+    renewals: asyncio.Queue[asyncio.Task[_Renewed] | None] = asyncio.Queue()
     slots = asyncio.Semaphore(RENEWALS_IN_FLIGHT_MAX)
 
-    async def renew(message: bytes) -> bytes | KvnodeError:
+    async def renew(message: bytes) -> _Renewed:
         try:
             request = embed(session.backend.envelope, KeyspaceRequest.LEASE_KEEP_ALIVE_FIELD, message)
-            return unwrap(await session.send(request, KEEP_ALIVE))
+            response = unwrap(await session.send(request, KEEP_ALIVE))
         except KvnodeError as error:
-            return error
+            return error, session.response_authorization
+        return response, session.response_authorization
 
     async def listen() -> None:
         try:
@@ -107,7 +110,8 @@ async def _keep_alive(session: Session, requests: AsyncIterator[bytes]) -> Async
     listener = loop.create_task(listen(), name="requests of etcd renewals")
     try:
         while (renewal := await renewals.get()) is not None:
-            outcome = await renewal
+            outcome, authorization = await renewal
+            check_still_allowed(authorization)
             if isinstance(outcome, KvnodeError):
                 raise session.stream_ending(outcome)
             yield outcome

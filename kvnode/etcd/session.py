@@ -56,6 +56,12 @@ def library_header(header: EtcdResponseHeader | None) -> etcd_pb2.EtcdResponseHe
     return etcd_pb2.EtcdResponseHeader.FromString(header.encode() if header else b"")
 
 
+def check_still_allowed(authorization: Authorization | None) -> None:
+    """Raise the audited error if a response has lost its permission while it was waiting (invariant 27)."""
+    if authorization is not None and (denial := authorization.denial()) is not None:
+        raise denial
+
+
 @dataclass(eq=False, repr=False, kw_only=True)
 class Backend:
     """The parts of a node that serve one keyspace's port."""
@@ -121,6 +127,8 @@ class Session:
     """The transport's side of the call, or None if no response is sent to the client."""
     response_size_bytes_max: int | None = None
     """The size of the largest response that the transport can send, if it has a limit."""
+    response_authorization: Authorization | None = field(default=None, init=False)
+    """The permission for the latest response. Read it before the next `await`, which may replace it."""
     _claim: Claim | None = field(default=None, init=False)
 
     def __post_init__(self) -> None:
@@ -193,6 +201,7 @@ class Session:
         call = AwaitedCall(self, self.backend.loop)
         outcome, _ = await await_guarded(self.backend.guard(self.label, method), call, request)
         self.release()  # Another request of this session may have finished meanwhile.
+        self.response_authorization = call.authorization
         self._claim = call.claim
         if self.sender is None:
             self.release()

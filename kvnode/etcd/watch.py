@@ -84,6 +84,7 @@ async def watch(session: Session, requests: AsyncIterator[bytes]) -> AsyncIterat
             responses.reverse()
             while responses:  # The stream must not keep a response that it has sent.
                 authorization.check_if_outdated()
+                session.response_authorization = authorization
                 yield responses.pop()
     except KvnodeError as error:
         raise session.stream_ending(error) from None

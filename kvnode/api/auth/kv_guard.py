@@ -96,7 +96,9 @@ class KvGuard:
                 self._authorizer, self._authorization(caller, call, request), call, request
             )
         if caller is ANONYMOUS and self._authorizer.keyspace:  # The keyspace may get a user meanwhile.
-            call.last_check = partial(_unless_denied, self._authorization(caller, call, request))
+            authorization = self._authorization(caller, call, request)
+            call.on_authorized(authorization)
+            call.last_check = partial(_unless_denied, authorization)
         self._service.serve(self._method, served, request, len(message), user)
 
     def _authorization(self, caller: Principal, call: ClientCall, request: KvRequest) -> Authorization:
@@ -135,6 +137,7 @@ class _AuthorizedCall(Call):
         call.on_cancel = self._on_cancelled
         if caller is not ANONYMOUS:
             ownership.bind(request, caller.first_number)
+            call.on_authorized(authorization)
             call.last_check = self._check_outcome
             authorization.track(self._on_permission_lost)
 

@@ -56,12 +56,13 @@ class Caller:
         authenticator.has_current_rules = True
         self._backend = build_etcd_backend(node, authenticator, keyspace, f"{node_name}:2379")
         self.address = "ipv4:127.0.0.1:1"
+        self.metadata: list[tuple[str, str]] = []
         self.timeout: float | None = None
         """The deadline that the node is given for each call, in seconds. The caller does not enforce it."""
 
     def _session(self, name: str, metadata: Any = ()) -> Session:
         deadline = self.timeout and self._group.run(self._backend.loop.time) + self.timeout
-        return Session(self._backend, name.lower(), {}, metadata, self.address, deadline)
+        return Session(self._backend, name.lower(), {}, [*self.metadata, *metadata], self.address, deadline)
 
     def _serve_stream(self, session: Session, stream: Stream, handler: Any, requests: Any) -> None:
         task = self._group.create_task(stream.receive_from(handler(session, requests)))
@@ -100,9 +101,11 @@ class Caller:
     def post(self, path: str, request: Any) -> Client:
         """Send a request to the JSON gateway. The response arrives in the client's `received`."""
         body = json.dumps(request).encode()
-        head = f"POST /v3/{path} HTTP/1.1\r\nHost: x\r\nContent-Length: {len(body)}\r\n\r\n".encode()
+        fields = "".join(f"{name}: {value}\r\n" for name, value in self.metadata)
+        head = f"POST /v3/{path} HTTP/1.1\r\nHost: x\r\n{fields}Content-Length: {len(body)}\r\n\r\n".encode()
         server = HttpServer(self._backend.loop, Gateway(self._backend).serve)
         client: Client = self._group.run(Client, server, head + body)
+        client.connection.peer = self.address  # Without TLS, only a local client may send a token.
         return client
 
     def stream(self, name: str, requires_leader: bool = False) -> Stream:
