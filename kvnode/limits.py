@@ -274,7 +274,10 @@ LEASE_TTL_MS_MIN = 5_000
 LEASE_TTL_MS_MAX = 86_400_000
 LEASE_TTL_MS_DEFAULT: Final = 15_000
 LEASES_PER_SHARD_MAX: Final = 200_000
-"""The leases of one shard, which are all kept in memory. Exceeding this gives OVERLOADED."""
+"""The leases of one shard, which are all kept in memory. Exceeding this gives OVERLOADED.
+
+Each write in flight counts as one lease, so a busy shard rejects grants slightly earlier.
+"""
 RENEW_LEASES_MAX: Final = 10_000
 RENEW_KEYS_MAX = 500
 """The keys that one renewal checks. This many of the longest keys fit into a request."""

@@ -274,8 +274,12 @@ def _admit_lease(replica: Replica, command: Command) -> None:
             return
         transact.shard = replica.shard
         transact.clock_drift_ppm_max = math.ceil(replica.raft.settings.clock_drift_max * 1e6)
-    count = len(replica.machine.expiry.leases.active) + 1
-    limits.admit(count, limits.LEASES_PER_SHARD_MAX, "leases are active", shard=replica.shard)
+    # Any unapplied entry may grant one lease. `replica.proposals` would omit the entries of earlier leaders.
+    unapplied = replica.raft.log.last_index - replica.applied
+    count = len(replica.machine.expiry.leases.active) + unapplied + 1
+    limits.admit(
+        count, limits.LEASES_PER_SHARD_MAX, "leases are active or may be in flight", shard=replica.shard
+    )
 
 
 def _native_writes(command: Command) -> list[bytes]:

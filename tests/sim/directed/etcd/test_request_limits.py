@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from typing import Any
 
 import pytest
 
-from kvapi.v1 import etcd_pb2
+from kvapi.v1 import etcd_pb2, kv_pb2
 from kvclient import AsyncClient
 from kvcommon.keyspaces import REQUEST_SIZE_BYTES_CEILING, TXN_OPERATIONS_CEILING
 from kvnode import limits
 from kvnode.etcd import gateway, gateway_json
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
-from tests.sim.directed.etcd.caller import Caller, EtcdError, create, keyspace_on
+from tests.sim.directed.etcd.caller import PREFIX, Caller, EtcdError, create, keyspace_on
 from tests.sim.restores import in_cluster
 from tests.support.keyspaces import delete_op, put_op, range_op
 
@@ -170,3 +171,20 @@ async def test_lease_limit_refuses_a_grant_before_it_is_logged(
     assert log.last_index == last_index
     await etcd.call("LeaseRevoke", ID=1)
     await etcd.call("LeaseGrant", ID=2, TTL=600)
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster()
+async def test_grants_in_flight_count_against_the_lease_limit(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "LEASES_PER_SHARD_MAX", 5)
+    etcd = await create(cluster)
+    stub = cluster.stub("n1")
+    native = kv_pb2.GrantRequest(key=PREFIX)
+    txn = kv_pb2.TxnRequest(then=[{"put": {"key": PREFIX + b"k", "new_lease": {}}}])
+    grants = []
+    for _ in range(10):
+        grants += [etcd.call("LeaseGrant", TTL=600), stub.Grant(native, timeout=5), stub.Txn(txn, timeout=5)]
+    outcomes = await asyncio.gather(*grants, return_exceptions=True)
+    assert sum(not isinstance(outcome, Exception) for outcome in outcomes) == 5
