@@ -110,8 +110,8 @@ def restore(
     disk: Disk,
     store: Store,
     now_ms: int,
-) -> None:
-    """Write the backup's data to an empty disk and store.
+) -> list[KeyspaceInfo]:
+    """Write the backup's data to an empty disk and store, and return the restored keyspaces.
 
     The cluster map is written last, so that no node can start on the remains of a failed restore.
     """
@@ -149,6 +149,7 @@ def restore(
         [*hard_states, clock_record(clock + 1), NodeRecord(MAP_RECORD, cluster_map.SerializeToString())]
     )
     wal.close()
+    return [keyspace.info for state in states for keyspace in state.keyspaces.by_name.values()]
 
 
 class _Loader:

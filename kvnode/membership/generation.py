@@ -16,6 +16,8 @@ from kvnode.types import Index
 CLOCK_TOLERANCE_MS = 60_000
 UNKNOWN_ENTRIES = 1 << 40
 """More entries or revisions than a shard has in years. Used when the elapsed time cannot be determined."""
+MICROSECONDS_MIN = 10**15
+"""Every Unix time since 2001 has more microseconds. `revision_bound` needs three centuries to get there."""
 
 
 def is_clock_behind(known_at_ms: int, now_ms: int) -> bool:
@@ -38,6 +40,11 @@ def first_index(last_known: Index, known_at_ms: int, now_ms: int) -> Index:
     return max(now_ms * 1000, last_known + lost_max + 1)
 
 
+def was_restored_by_0_1(info: KeyspaceInfo) -> bool:
+    """Return True if a restore or a recovery by release 0.1 has raised the keyspace to `first_index`."""
+    return info.revision - info.promoted_revision >= MICROSECONDS_MIN
+
+
 def first_revision(info: KeyspaceInfo, known_at_ms: int, now_ms: int) -> int:
     """Return a revision above all that the lost generation can have issued in a keyspace.
 
@@ -48,7 +55,11 @@ def first_revision(info: KeyspaceInfo, known_at_ms: int, now_ms: int) -> int:
     if is_clock_behind(known_at_ms, now_ms):
         # The clock still advances, which keeps two restores of one backup apart.
         lost_max += (now_ms - known_at_ms) * REVISIONS_PER_MS_MAX % UNKNOWN_ENTRIES
-    return max(revision_bound(info, now_ms), info.revision + lost_max) + 1
+    bound = revision_bound(info, now_ms)
+    if was_restored_by_0_1(info):
+        # The revision is far above that bound, so only 0.1's rule orders the restores of different backups.
+        bound = max(bound, first_index(info.revision, known_at_ms, now_ms))
+    return max(bound, info.revision + lost_max) + 1
 
 
 def _lost_max(per_ms: int, known_at_ms: int, now_ms: int) -> int:

@@ -21,6 +21,8 @@ from kvcommon.backup_series import find_backup, open_backup
 from kvcommon.backup_storage import StorageError, read_parts
 from kvnode.backup import restore as restoring
 from kvnode.backup.salvage import Salvage, SurvivingDataDir, guess_sides
+from kvnode.cluster_version import UPGRADE_GUIDE
+from kvnode.codec.messages import KeyspaceInfo
 from kvnode.config.fields import MIB
 from kvnode.config.settings import Config, ConfigError
 from kvnode.errors import Corrupt, UnusableDirectory
@@ -89,7 +91,7 @@ def restore(
             cluster_map = restoring.first_map(
                 config, header, uuid.uuid4().hex, generation_id, now_ms, allow_underreplicated, trust_users
             )
-            _restore(config, backup, cluster_map, now_ms)
+            keyspaces = _restore(config, backup, cluster_map, now_ms)
     except InvalidBackup as bad:
         return fail(f"{path} {bad}. Nothing was restored", UNUSABLE_DATA)
     except StorageError as error:
@@ -106,6 +108,7 @@ def restore(
         f"Restored {backup.keys:,} keys of {header.cluster_id}, as of {taken}, in "
         f"{time.monotonic() - started:.1f} s."
     )
+    _maybe_warn_about_revisions(header, keyspaces)
     print(*_next_steps(config, header, cluster_map, now_ms), sep="\n")
     return OK
 
@@ -144,6 +147,18 @@ def _has_data(directory: Path) -> bool:
     return any(Path(path).name != data_format.FORMAT_NAME for path, _ in own_files(str(directory)))
 
 
+def _maybe_warn_about_revisions(header: BackupHeader, keyspaces: list[KeyspaceInfo]) -> None:
+    """Warn if invariant 25 depends on what release 0.1 did after the backup, which no backup can show."""
+    names = sorted(info.name for info in keyspaces if not generation.was_restored_by_0_1(info))
+    if names and header.release.startswith("0.1."):
+        print(
+            "Warning: if kvnode 0.1 has restored or recovered the cluster, and clients have seen revisions "
+            f"of 16 digits, the revisions of these keyspaces have now fallen: {', '.join(names)}. In that "
+            "case, do not start this node: restore this backup with 0.1, take a new backup there, and "
+            f"restore that one here. See {UPGRADE_GUIDE}."
+        )
+
+
 def _next_steps(config: Config, header: BackupHeader, cluster_map: ClusterMap, now_ms: int) -> Iterator[str]:
     others = ", ".join(cluster_map.restored_members[1:])
     yield f"Start {config.node.name}" + (
@@ -166,7 +181,7 @@ def _next_steps(config: Config, header: BackupHeader, cluster_map: ClusterMap, n
         )
 
 
-def _restore(config: Config, backup: BackupFile, cluster_map: ClusterMap, now_ms: int) -> None:
+def _restore(config: Config, backup: BackupFile, cluster_map: ClusterMap, now_ms: int) -> list[KeyspaceInfo]:
     directory = Path(config.node.data_dir)
     with ExitStack() as stack:
         stack.callback(os.close, lock_data_dir(directory))
@@ -178,7 +193,7 @@ def _restore(config: Config, backup: BackupFile, cluster_map: ClusterMap, now_ms
         try:
             disk = RealDisk(directory, config.storage.quota_bytes, 0)
             with closing(LmdbStore(directory / STORE_NAME, config.storage.store_size_bytes_max)) as store:
-                restoring.restore(
+                return restoring.restore(
                     config, cluster_map, backup.header, _with_progress(backup), disk, store, now_ms
                 )
         except BaseException:

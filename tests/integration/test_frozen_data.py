@@ -86,6 +86,14 @@ def test_backup_is_restored(version: int, tmp_path: Path) -> None:
         check_contents(cluster, version)
 
 
+@pytest.mark.parametrize("version", ALL)
+def test_restore_warns_if_release_0_1_may_have_issued_higher_revisions(version: int, tmp_path: Path) -> None:
+    node = create_cluster(tmp_path, 1, SHARDS, SETTINGS).node("n1")
+    backup = FROZEN / str(version) / "backup.kvb"
+    done = kvnode("restore", backup, "--config", node.config_path, "--node.data_dir", node.data_path)
+    assert (b"restore this backup with 0.1" in done.stdout) == (version == 1)
+
+
 def files_of(directory: Path) -> dict[Path, tuple[bytes, int]]:
     paths = [directory, *directory.rglob("*")]
     return {path: (path.read_bytes() if path.is_file() else b"", path.stat().st_mtime_ns) for path in paths}

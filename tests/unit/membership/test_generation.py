@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 import pytest
 
 from kvnode.codec.messages import KeyspaceInfo
-from kvnode.membership.generation import first_revision
+from kvnode.membership.generation import first_index, first_revision
 from kvnode.rules import REVISIONS_PER_MS_MAX
 
 DAY_MS = 86_400_000
@@ -52,3 +52,24 @@ def test_second_restore_of_a_backup_on_a_slow_clock_skips_the_revisions_of_the_f
     info = info_at(10**13, promoted_revision=10**13)
     first, second = (first_revision(info, CREATED_MS, CREATED_MS - behind_ms + ms) for ms in (0, 60_000))
     assert second >= first + 60_000 * REVISIONS_PER_MS_MAX
+
+
+@pytest.mark.parametrize("restores_by_0_1", [0, 5])
+def test_backups_of_a_keyspace_that_release_0_1_has_restored_repeat_no_revision(restores_by_0_1: int) -> None:
+    """Release 0.1 continued keyspaces at `first_index`."""
+    rng = random.Random(0)
+    now_ms = CREATED_MS + DAY_MS
+    revision = first_index(5, CREATED_MS, now_ms)
+    backups = []
+    for number in range(100):
+        now_ms += rng.choice((1_000, DAY_MS))
+        backups.append((revision, now_ms))
+        now_ms += 1_000
+        revision += 1_000
+        saved, taken_ms = rng.choice(backups)
+        if number < restores_by_0_1:
+            restored = first_index(saved, taken_ms, now_ms)
+        else:
+            restored = first_revision(info_at(saved), taken_ms, now_ms)
+        assert restored > revision
+        revision = restored
