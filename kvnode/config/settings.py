@@ -380,7 +380,7 @@ class Transactions(Section):
     transaction then commits if all its shards have voted, and aborts otherwise.
 
     This bounds how long a dead coordinator's locks block others. A transaction that needs longer to acquire
-    its locks and vote is aborted and retried.
+    its locks is aborted and retried.
     """
 
 

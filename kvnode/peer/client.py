@@ -20,7 +20,7 @@ from kvnode.runtime.timeouts import Timer
 from kvnode.shard.replica import Replica
 from kvnode.types import NodeName, Origin, Seconds, Shard
 
-VOTE_TIMEOUT: Seconds = 1.0
+VOTE_TIMEOUT_MIN: Seconds = 1.0
 RETRY_BACKOFF_MIN: Seconds = 0.005
 """The first backoff. Each further one is twice as long, up to `RETRY_BACKOFF`."""
 REFUSALS_BEFORE_PROBING = 3
@@ -80,8 +80,10 @@ class PeerClient:
         raft = replica.raft
         response = None
         refused = False
+        # A vote may wait for two syncs of a slow disk, and it counts until the next election begins.
+        timeout = max(VOTE_TIMEOUT_MIN, raft.settings.election_timeout_max)
         try:
-            response = await self.transport.call(self.peer, message, VOTE_TIMEOUT)
+            response = await self.transport.call(self.peer, message, timeout)
         except PeerUnreachable as error:
             refused = error.refused
         except KvnodeError:

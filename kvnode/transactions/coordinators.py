@@ -59,6 +59,8 @@ ABORT_RESERVE_MAX: Final[Seconds] = 0.1
 
 The reserve is a fraction of the remaining time, up to the maximum, and at least the mean hold time.
 """
+RESERVED_HOLD_TIME_MAX: Final[Seconds] = 0.2
+"""The limit on the hold time in that reserve. On slow disks, all of it would leave the votes no time."""
 BACKOFF_MIN: Seconds = 0.005
 BACKOFF_MAX: Seconds = 0.2
 
@@ -84,7 +86,7 @@ class Coordinators:
         self.decisions = decisions
         self.clock = clock
         self.vote_within = vote_within
-        """An attempt aborts if it lacks a vote after this time, when others would push it anyway."""
+        """An attempt aborts if it lacks a vote after this time, so that it releases its other locks."""
         self.rng = rng
         self.start_above: Hlc = 0
         """New attempts start no earlier, because a shard has evicted the outcomes of older transactions."""
@@ -333,7 +335,7 @@ class Coordinate(Operation[TxnResponse]):
         )
         self._runner = _AttemptRunner(self._owner, attempt, self.context, self._on_attempt_ended)
         reserve = min(ABORT_RESERVE_MAX, ABORT_RESERVE_FRACTION * (self.deadline - now))
-        reserve = max(reserve, self.services.locks.mean_hold_time)
+        reserve = max(reserve, min(self.services.locks.mean_hold_time, RESERVED_HOLD_TIME_MAX))
         self._runner.start(min(self.deadline - reserve, now + self._owner.vote_within))
 
     def _key_being_replaced(self, replica: Replica, part: TransactionPart) -> bytes | None:

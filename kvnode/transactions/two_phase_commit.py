@@ -8,7 +8,7 @@ from collections.abc import Callable
 from kvnode.observability.recorder import Recorder
 from kvnode.peer.relay import Relay
 from kvnode.protocol.two_phase_commit.messages import Request, Response
-from kvnode.routing.leader_client import LeaderClient
+from kvnode.routing.leader_client import ATTEMPT_TIMEOUT, LeaderClient
 from kvnode.routing.operation import Services
 from kvnode.runtime.lifecycle import Subsystem
 from kvnode.transactions.coordinators import Coordinators
@@ -33,13 +33,15 @@ class TwoPhaseCommit(Subsystem):
     ) -> None:
         driver = services.driver
         self._decisions = decisions = Decisions(driver, clock)
-        # A prepare need not wait longer than `push_after`, because its transaction is being pushed by then.
-        self.participants = Participants(me, services, relay, decisions, push_after, recorder)
+        # A vote takes a quorum write, which on slow disks can exceed `push_after`. If that ended the attempt,
+        # no retry would succeed either. A push still aborts a transaction that waits for locks.
+        vote_within = max(push_after, ATTEMPT_TIMEOUT)
+        self.participants = Participants(me, services, relay, decisions, vote_within, recorder)
         leaders: LeaderClient[Request, Response] = LeaderClient(
             services.shard_map, services.router.leader_of, self.participants.send, driver.loop, rng
         )
         self.coordinators = Coordinators(
-            me, driver, leaders, decisions, services.locks, clock, push_after, rng
+            me, driver, leaders, decisions, services.locks, clock, vote_within, rng
         )
         self.pushes = Pushes(driver, services.local.replicas, leaders, decisions, push_after)
 
