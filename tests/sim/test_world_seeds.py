@@ -87,6 +87,10 @@ PURPOSES: dict[tuple[str, str], tuple[str, ...]] = {
     ),
     ("divergence", "4"): ("windows from live segments", "retained windows of another leader"),
     ("write-order", "1"): ("watch events checked against real time",),
+    ("recovery", "1"): ("commits interrupted: decision", "commits interrupted: resolutions"),
+    ("split-votes", "1"): ("votes are delayed",),
+    ("stranded-writes", "1"): ("superseded", "changes of replicas"),
+    ("resumes", "1"): ("watches interrupted in a snapshot or after a tentative event",),
     ("addresses", "8"): ("inbound calls blocked", "addresses change"),
 }
 """A seed for each scenario, and the events and faults that it should produce, since a workload that always

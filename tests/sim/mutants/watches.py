@@ -65,7 +65,8 @@ MUTANTS = (
         "the commit.",
         "kvnode.shard.row_writer",
         "self.events.add(rows.index,",
-        "self.events.add(place,",
+        "from kvnode.shard.version import decode_version\n"
+        "        self.events.add(decode_version(row).revision,",
     ),
     _mutant(
         "scan-shows-newer-rows",

@@ -70,15 +70,20 @@ def newest(world: World) -> dict[Shard, int]:
 class Consumer:
     """The checker of one watch, which follows the watch when it is resumed on another client."""
 
-    def __init__(self, world: World, client: SdkClient) -> None:
+    def __init__(self, world: World, client: SdkClient, prefers_tentative: bool) -> None:
         rng = client.rng
         self._world = world
         self._name = client.name
         self._key = rng.choice((None, None, None, b"s0", b"m1"))
         self._prefix = rng.choice(PREFIXES)
+        consistencies: tuple[str, ...] = ("strong", "strong", "eventual")
+        if prefers_tentative and rng.random() < 0.5:
+            self._key = None
+            self._prefix = b""
+            consistencies = ("eventual",)
         self.options: dict[str, Any] = {"key": self._key} if self._key else {"prefix": self._prefix}
         self.options |= {name: rng.random() < 0.5 for name in ("snapshot", "include_superseded")}
-        self.options |= {"consistency": rng.choice(("strong", "strong", "eventual")), "with_previous": True}
+        self.options |= {"consistency": rng.choice(consistencies), "with_previous": True}
         self._is_eventual = self.options["consistency"] == "eventual"
         self._least = {} if self._is_eventual else newest(world)
         self.at: dict[Shard, Cursor] = {}
@@ -272,13 +277,13 @@ class Watchers:
             client.kv._context.streams.multiplexer._nodes_of = lambda shard: anywhere
 
     async def _watch(self, client: SdkClient) -> None:
-        consumer = Consumer(self._world, client)
+        consumer = Consumer(self._world, client, prefers_tentative=bool(self._resume_probability))
         token = b""
         is_done = False
         while not is_done:
             await self._reconnect(client)
             if client.rng.random() < 0.5 and self._goal is None:
-                consumer = Consumer(self._world, client)
+                consumer = Consumer(self._world, client, prefers_tentative=bool(self._resume_probability))
                 token = b""
             try:
                 watch = await client.kv.watch(**consumer.options, resume_token=token).open()
