@@ -33,7 +33,14 @@ from kvnode.codec.messages import (
     KeyspaceChanges,
     KeyspaceRequest,
 )
-from kvnode.errors import ErrorKind, KeyspaceError, KvnodeError, Unavailable
+from kvnode.errors import (
+    ErrorKind,
+    KeyspaceError,
+    KvnodeError,
+    PermissionDenied,
+    Unauthenticated,
+    Unavailable,
+)
 from kvnode.etcd.session import Backend, Session, check_still_allowed, library_header
 from kvnode.shard.keyspace.commands import DELETE_EVENT
 from kvnode.shard.keyspace.evaluate import COMPARE_CREATE, COMPARE_MOD, DESCEND, SORT_CREATE
@@ -136,8 +143,11 @@ async def _acquire(
             await _next_events(session, found.header, KeyspaceChanges(key=found.kvs[0].key, no_put=True))
         own = await _range(session, EtcdRangeRequest(key=key))
         check_still_allowed(writer.response_authorization)  # Waiting has needed only read permission.
-    except BaseException:
+    except BaseException as error:
         backend.tasks.start(_leave(backend, key, entering), "leave a queue")
+        if isinstance(error, PermissionDenied | Unauthenticated):
+            # Invariant 27: the denial of a read is definite, but the key was written and may remain.
+            check_still_allowed(writer.response_authorization)
         raise
     if not own.kvs or own.kvs[0].create_revision != created:
         raise KeyspaceError(

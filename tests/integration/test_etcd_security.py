@@ -260,7 +260,7 @@ def test_a_revocation_ends_watches_renewals_and_lock_waits(port: SecurePort, own
                 with pytest.raises(grpc.RpcError):
                     stream.receive()
             assert "resume the watches" in json.loads(events.read())["error"]["message"]
-            assert waiting.getresponse().status in (403, 503)
+            assert waiting.getresponse().status == 503
         harness.until(
             lambda: not holder.call("Range", key=b"left/lock/%x" % lease).count,
             what="the deletion of the waiter's key",

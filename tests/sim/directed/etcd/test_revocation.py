@@ -77,6 +77,27 @@ async def test_waiter_that_may_no_longer_write_does_not_become_the_holder(
     await asyncio.wait_for(holder.call("Lock", name=b"l"), 5)
 
 
+@on_simulated_cluster(nodes=1)
+async def test_campaign_whose_value_stays_is_not_reported_as_denied(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """A failed call does not delete a key that an earlier attempt with the same lease has created."""
+    leader = await create(cluster)
+    proof = (await leader.call("Campaign", name=b"e")).leader
+    waiter = Caller(cluster)
+    set_permissions(waiter, write=[PREFIX])
+    lease = (await waiter.call("LeaseGrant", TTL=600)).ID
+    await waiter.call("Put", key=b"e/%x" % lease, value=b"old", lease=lease)
+    waiting = asyncio.ensure_future(waiter.call("Campaign", name=b"e", lease=lease, value=b"new"))
+    await asyncio.sleep(1)
+    set_permissions(waiter, write=[PREFIX + b"other"])
+    await asyncio.sleep(1)
+    await leader.call("Resign", leader=proof)
+    assert (await leader.call("Leader", name=b"e")).kv.value == b"new"
+    with pytest.raises(EtcdError, match="request timed out"):
+        await waiting
+
+
 @pytest.mark.parametrize(
     ("path", "body", "error"),
     [
