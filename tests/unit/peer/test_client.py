@@ -27,7 +27,9 @@ async def test_vote_requested_by_a_removed_replica_is_ignored(is_sent: bool, is_
         return await response
 
     def replica() -> Any:
-        return SimpleNamespace(shard=0, raft=SimpleNamespace(on_vote=lambda *vote: counted.append(vote)))
+        settings = SimpleNamespace(election_timeout_max=1.6)
+        raft = SimpleNamespace(settings=settings, on_vote=lambda *vote: counted.append(vote))
+        return SimpleNamespace(shard=0, raft=raft)
 
     driver: Any = SimpleNamespace(
         loop=asyncio.get_running_loop(), fatal=errors.append, wake=lambda shard: None

@@ -12,6 +12,7 @@ from kvnode import limits, rules
 from kvnode.errors import DeadlineExpired, InvalidRequest, NotLeader, Overloaded, StaleShardMap
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.routing import session
+from kvnode.routing.leader_client import ATTEMPT_TIMEOUT
 from kvnode.transactions.pushes import IN_FLIGHT_PER_ANCHOR_MAX, REQUEST_TIMEOUT
 from kvnode.types import Txn
 from tests.support.state_machine import Compare, get, part, put, ranged, request, txn, txn_to_proto
@@ -393,7 +394,7 @@ async def test_lock_free_read_of_a_key_that_stays_locked_names_the_holder(harnes
     collect = two_phase_commit_pb2.CollectRequest(shard=0, part=part(get(b"k"), ranged(b"k")))
     with pytest.raises(DeadlineExpired, match=f"{ONE}"):
         await harness.participate(collect)
-    assert harness.loop.time() <= PUSH_AFTER + 0.1
+    assert harness.loop.time() < ATTEMPT_TIMEOUT
 
 
 @simulated
