@@ -87,8 +87,8 @@ def test_optional_group_runs_completely_after_a_change_or_in_its_turn(
 
 def test_broad_change_runs_only_the_next_few_optional_groups_completely() -> None:
     groups = [Group(name, "lane", "complete", smoke="smoke", own_files=["*"]) for name in "abcdef"]
-    chosen = for_commit(groups, ["pins"], 4)
-    assert "".join(group.name for group in chosen if group.command == "complete") == "abef"
+    chosen = for_commit(groups, ["pins"], 5)
+    assert "".join(group.name for group in chosen if group.command == "complete") == "af"
     assert chosen[2].scope == "smoke test, although pins has changed"
 
 

@@ -13,8 +13,8 @@ RECENT_S = 4 * 3600
 """Without a base commit, the commits this long before the last one count as changes too, because a push may
 hold several.
 """
-COMPLETE_MAX = 4
-"""The optional groups that one commit runs completely. All ten take over 70 of the 90 minutes of CI."""
+COMPLETE_MAX = 2
+"""The optional groups that one commit runs completely. More would endanger the time limit of CI."""
 
 
 @dataclass(frozen=True)

@@ -111,7 +111,7 @@ MUTANTS = (
         "commit-forgotten-at-once",
         "The anchor does not record a commit, so a later status request aborts the transaction (CockroachDB "
         "issue 104309).",
-        ("transactions", "crash-points"),
+        ("recovery", "transactions", "crash-points"),
         (
             Change(
                 TRANSACTIONS,

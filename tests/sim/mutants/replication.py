@@ -44,7 +44,7 @@ MUTANTS = (
     Mutant(
         "old-term-committed",
         "A leader commits an entry of an earlier term because a majority has it (Raft, figure 8).",
-        ("crashes", "mixed", "partitions"),
+        ("split-votes", "crashes", "mixed", "partitions"),
         (
             Change(
                 LEADER,
@@ -120,7 +120,7 @@ MUTANTS = (
     Mutant(
         "old-terms-append-taken",
         "A follower accepts appends from the leader of an earlier term.",
-        ("partitions", "mixed", "crashes"),
+        ("split-votes", "partitions", "mixed", "crashes"),
         (
             Change(
                 CORE,

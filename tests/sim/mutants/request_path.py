@@ -54,7 +54,7 @@ MUTANTS = (
         "read-joins-a-sent-read-index",
         "A follower's read shares a ReadIndex call that was sent before the read arrived, so it may miss a "
         "write that was acknowledged in between.",
-        ("recovery", "calm", "mixed", "partitions"),
+        ("split-votes", "recovery", "calm", "mixed", "partitions"),
         (Change("kvnode.routing.read_index", "            or call.is_sent\n", ""),),
     ),
     Mutant(
