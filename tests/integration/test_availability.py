@@ -66,6 +66,11 @@ class Schedule:
         await asyncio.to_thread(
             harness.until, self._all_active, what="every node to see every node as ACTIVE"
         )
+        await asyncio.to_thread(
+            harness.until,
+            lambda: all(map(self._records_itself, self._cluster.names)),
+            what="every node to be ACTIVE in its own record",
+        )
 
     async def next_victim(self) -> str:
         """Return the node that leads the most shards among those that have had no fault yet."""
@@ -98,9 +103,6 @@ class Schedule:
         await asyncio.to_thread(up)
         await asyncio.to_thread(harness.wait_caught_up, self._cluster, name)
         await self.wait_all_active()
-        await asyncio.to_thread(
-            harness.until, lambda: self._records_itself(name), what=f"{name} ACTIVE in its own record"
-        )
         self.faults.append(Fault(what, name, (begun, is_down), noticed, (ending, now_ms()), led))
 
     def _led(self, name: str) -> frozenset[int]:
@@ -221,13 +223,13 @@ async def test_availability_matches_injected_faults_and_client_observations() ->
     assert not found.missing
     assert [node.state for node in found.nodes] == ["ACTIVE"] * 3
     for fault in schedule.faults:
-        assert_node_agrees(whole, fault)
+        assert_node_agrees(whole, fault, began)
     for shard in found.shards:
         assert_shard_agrees(shard, schedule.faults, prober)
     assert_system_agrees(found)
 
 
-def assert_node_agrees(found: Availability, fault: Fault) -> None:
+def assert_node_agrees(found: Availability, fault: Fault, began: float) -> None:
     """Assert that the node has exactly one outage, whose kind and times match the fault."""
     node = next(node for node in found.nodes if node.name == fault.node)
     (outage,) = node.outages
@@ -247,7 +249,11 @@ def assert_node_agrees(found: Availability, fault: Fault) -> None:
     # With one outage, MTTR is its duration and MTTF is the rest of the observed time.
     figures = node.figures
     assert figures.down_ms == outage.interval.ms
-    observed_ms = found.window.to_ms - node.observed[0].from_ms
+    # Until a node has recorded itself as ACTIVE, its only witness may be the first victim, whose last second
+    # does not count. Its state can therefore be unknown for a moment, but only before the test `began`.
+    assert node.observed[-1].from_ms <= began
+    assert node.observed[-1].to_ms == found.window.to_ms
+    observed_ms = sum(interval.ms for interval in node.observed)
     assert figures.up_ms + figures.down_ms == observed_ms
     assert figures.uptime_share == (observed_ms - outage.interval.ms) / observed_ms
     assert (figures.mttf_ms, figures.mttr_ms) == (

@@ -8,8 +8,10 @@ import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
+from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE
 from kvctl.availability.merge import availability
 from kvctl.availability.model import Availability, NodeAvailability, Outage
+from kvctl.availability.nodes import MARGIN_MS
 from tests.support.availability_model import DETECTION_MS, EPOCH_MS, HEARTBEAT_MS, REPAIR_MS, STEP_MS, World
 
 TOLERANCE_MS = HEARTBEAT_MS + 2 * STEP_MS
@@ -432,3 +434,18 @@ def test_any_records_give_figures_that_add_up(
 def assert_in_order(outages: tuple[Outage, ...]) -> None:
     for one, following in itertools.pairwise(outages):
         assert one.interval.to_ms < following.interval.from_ms or one.interval.ms == 0
+
+
+def test_state_is_unknown_while_its_only_witness_is_about_to_fail() -> None:
+    """n3 sees n2 as ACTIVE before n2 has recorded that itself, and crashes one second later."""
+    world = World()
+    world.crash("n3", 3_000, 10_000)
+    world.run(20_000)
+    distrusted_ms = node(compute(world), "n3").outages[0].interval.from_ms - MARGIN_MS
+    answers = world.answers()
+    for answer in answers:
+        active = next(each for each in answer.events if each.node == "n2" and each.to == NODE_STATE_ACTIVE)
+        active.at_ms = distrusted_ms + (-10 if answer.node == "n3" else 35)
+    found = node(availability(answers), "n2")
+    early, rest = found.observed
+    assert (early.ms, rest.from_ms - early.to_ms, found.outages) == (10, 35, ())
