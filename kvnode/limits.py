@@ -22,6 +22,11 @@ def forwarded_response_size_bytes_max() -> int:
     return PEER_MESSAGE_SIZE_BYTES_MAX - 2 * RELAY_MESSAGE_SIZE_BYTES
 
 
+def fits_reserve(held: int, total: int, limit: int) -> bool:
+    """Return True if a user may hold `held` of a shared `total` that exceeds `limit` (invariant 21)."""
+    return held <= limit // 16 and total <= 2 * limit
+
+
 class SharedLimit:
     """A counter for a shared resource, with a reserve for users who hold little of it (invariant 21).
 
@@ -40,7 +45,7 @@ class SharedLimit:
         """Add `amount` for the user. Raise `Overloaded` if it fits in neither the limit nor the reserve."""
         held = self.held_by(user) + amount
         total = self.total + amount
-        if total > limit and not (user and held <= limit // 16 and total <= 2 * limit):
+        if total > limit and not (user and fits_reserve(held, total, limit)):
             admit(total, limit, self._what, shard=self._shard, node=self._node)
         self._by_user[user] = held
         self.total = total
@@ -274,7 +279,7 @@ LEASE_TTL_MS_MIN = 5_000
 LEASE_TTL_MS_MAX = 86_400_000
 LEASE_TTL_MS_DEFAULT: Final = 15_000
 LEASES_PER_SHARD_MAX: Final = 200_000
-"""The leases of one shard, which are all kept in memory. Exceeding this gives OVERLOADED.
+"""The leases of one shard, which are all kept in memory. Beyond this, only `fits_reserve` admits a grant.
 
 Each write in flight counts as one lease, so a busy shard rejects grants slightly earlier.
 """

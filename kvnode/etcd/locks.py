@@ -33,14 +33,7 @@ from kvnode.codec.messages import (
     KeyspaceChanges,
     KeyspaceRequest,
 )
-from kvnode.errors import (
-    ErrorKind,
-    KeyspaceError,
-    KvnodeError,
-    PermissionDenied,
-    Unauthenticated,
-    Unavailable,
-)
+from kvnode.errors import ErrorKind, KeyspaceError, KvnodeError, OutcomeUnknown, Unavailable
 from kvnode.etcd.session import Backend, Session, check_still_allowed, library_header
 from kvnode.shard.keyspace.commands import DELETE_EVENT
 from kvnode.shard.keyspace.evaluate import COMPARE_CREATE, COMPARE_MOD, DESCEND, SORT_CREATE
@@ -134,6 +127,7 @@ async def _acquire(
     entering = backend.tasks.start(_enter(writer, key, lease, value), "enter a queue")
     if entering is None:
         raise Unavailable(f"{backend.me} is stopping; use another node")
+    created = 0
     try:
         created = await asyncio.shield(entering)
         earlier = _candidates(name)
@@ -145,9 +139,13 @@ async def _acquire(
         check_still_allowed(writer.response_authorization)  # Waiting has needed only read permission.
     except BaseException as error:
         backend.tasks.start(_leave(backend, key, entering), "leave a queue")
-        if isinstance(error, PermissionDenied | Unauthenticated):
-            # Invariant 27: the denial of a read is definite, but the key was written and may remain.
-            check_still_allowed(writer.response_authorization)
+        if created and isinstance(error, KvnodeError):
+            # Invariant 12: the error of a read may be definite, but the key was written and may remain.
+            # Invariant 27: the message of that error may name the key of another candidate.
+            raise OutcomeUnknown(
+                f"key {quote_key(key)} may still wait for {quote_key(name)} or hold it, so repeat the call "
+                f"with lease {lease} or revoke that lease. The wait has ended with {error.reason}"
+            ) from error
         raise
     if not own.kvs or own.kvs[0].create_revision != created:
         raise KeyspaceError(

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvcommon.keyspaces import prefix_of
+from kvcommon.lease_ids import MIGRATED_OWNER
 from kvnode import limits, rules
 from kvnode.cluster_version import NEW_COMMANDS
 from kvnode.codec.messages import Command, KeyspaceRequest
@@ -267,19 +268,24 @@ def _check_cluster_version(operation: str, version: int) -> None:
 
 def _admit_lease(replica: Replica, command: Command) -> None:
     """Raise `Overloaded` if the shard has no room for the command's lease, and complete the command."""
-    is_etcd_grant = command.keyspace is not None and command.keyspace.lease_grant is not None
-    if command.grant is None and not is_etcd_grant:
+    if command.grant is not None:
+        owner = command.grant.owner
+    elif command.keyspace is not None and command.keyspace.lease_grant is not None:
+        owner = MIGRATED_OWNER if command.keyspace.importing else command.keyspace.owner
+    else:
         transact = command.transact
-        if transact is None or transact.part is None or not new_leases(transact.part.then):
+        if transact is None or transact.part is None or not (wanted := new_leases(transact.part.then)):
             return
+        owner = wanted[0].owner
         transact.shard = replica.shard
         transact.clock_drift_ppm_max = math.ceil(replica.raft.settings.clock_drift_max * 1e6)
     # Any unapplied entry may grant one lease. `replica.proposals` would omit the entries of earlier leaders.
-    unapplied = replica.raft.log.last_index - replica.applied
-    count = len(replica.machine.expiry.leases.active) + unapplied + 1
-    limits.admit(
-        count, limits.LEASES_PER_SHARD_MAX, "leases are active or may be in flight", shard=replica.shard
-    )
+    in_flight = replica.raft.log.last_index - replica.applied + 1
+    leases = replica.machine.expiry.leases
+    total = len(leases.active) + in_flight
+    limit = limits.LEASES_PER_SHARD_MAX
+    if not limits.fits_reserve(leases.held_by(owner) + in_flight, total, limit):
+        limits.admit(total, limit, "leases are active or may be in flight", shard=replica.shard)
 
 
 def _native_writes(command: Command) -> list[bytes]:

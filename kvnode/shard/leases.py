@@ -59,6 +59,7 @@ class Leases:
         self.active: dict[int, Lease] = {}
         self.ending: dict[int, int] = {}
         """The `EventCause` with which the keys of each ending lease are deleted."""
+        self._count_by_owner: dict[int, int] = {}
         self._rows: dict[int, dict[int, None]] = {}
         self._changed: dict[int, None] = {}
         self._by_expiry: list[tuple[int, int]] = []
@@ -71,6 +72,7 @@ class Leases:
                 self._rows.setdefault(lease >> _ROW_BITS, {})[lease] = None
                 if ttl_ms:
                     self.active[lease] = Lease(ttl_ms, last)
+                    self._count(lease, 1)
                 else:
                     self.ending[lease] = last
         self._sort()
@@ -82,10 +84,20 @@ class Leases:
         self._rows.setdefault(lease >> _ROW_BITS, {})[lease] = None
         self._changed[lease >> _ROW_BITS] = None
 
+    def _count(self, lease: int, change: int) -> None:
+        owner = lease >> OWNER_SHIFT
+        self._count_by_owner[owner] = self.held_by(owner) + change
+
+    def held_by(self, owner: int) -> int:
+        """Return the number of active leases of the user with the number `owner`."""
+        return self._count_by_owner.get(owner, 0)
+
     def grant(self, lease: int, ttl_ms: int, lease_time_ms: int) -> None:
         """Add a new lease that expires `ttl_ms` after the lease time `lease_time_ms`."""
         if len(self._by_expiry) > 2 * len(self.active) + 1_024:
             self._sort()
+        if lease not in self.active:
+            self._count(lease, 1)
         granted = self.active[lease] = Lease(ttl_ms, expiry(lease_time_ms, ttl_ms))
         heapq.heappush(self._by_expiry, (granted.expires, lease))
         self._touch(lease)
@@ -99,7 +111,8 @@ class Leases:
 
     def end(self, lease: int, cause: int) -> None:
         """Mark a lease as ending, whatever its previous state."""
-        self.active.pop(lease, None)
+        if self.active.pop(lease, None) is not None:
+            self._count(lease, -1)
         self.ending.setdefault(lease, cause)
         self._touch(lease)
 

@@ -15,6 +15,7 @@ from kvnode import limits
 from kvnode.etcd import gateway, gateway_json
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.etcd.caller import PREFIX, Caller, EtcdError, create, keyspace_on
+from tests.sim.directed.security.test_identifiers import add_users
 from tests.sim.restores import in_cluster
 from tests.support.keyspaces import delete_op, put_op, range_op
 
@@ -188,3 +189,37 @@ async def test_grants_in_flight_count_against_the_lease_limit(
         grants += [etcd.call("LeaseGrant", TTL=600), stub.Grant(native, timeout=5), stub.Txn(txn, timeout=5)]
     outcomes = await asyncio.gather(*grants, return_exceptions=True)
     assert sum(not isinstance(outcome, Exception) for outcome in outcomes) == 5
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("method", ["Grant", "Txn", "LeaseGrant"])
+@on_simulated_cluster(nodes=1)
+async def test_user_who_takes_all_leases_leaves_a_reserve_for_another(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    """Invariant 21. Without a lease, the other user could not take any lock in the shard."""
+    monkeypatch.setattr(limits, "LEASES_PER_SHARD_MAX", 32)
+    await create(cluster)
+    greedy, modest = await add_users(cluster, write=[PREFIX])
+
+    async def grant(user: dict[str, Any]) -> Any:
+        if method == "Grant":
+            return await cluster.stub("n1").Grant(kv_pb2.GrantRequest(key=PREFIX, ttl_ms=60_000), **user)
+        if method == "Txn":
+            put = {"key": PREFIX + b"k", "new_lease": {"ttl_ms": 60_000}}
+            return await cluster.stub("n1").Txn(kv_pb2.TxnRequest(then=[{"put": put}]), **user)
+        etcd = Caller(cluster)
+        if user["metadata"]:
+            cluster.node("n1").add_map_listener(etcd._backend.authenticator.apply_cluster_map)
+        etcd.metadata = user["metadata"]
+        return await etcd.call("LeaseGrant", TTL=60)
+
+    async def granted(user: dict[str, Any]) -> int:
+        await asyncio.sleep(1)
+        outcomes = await asyncio.gather(*(grant(user) for _ in range(40)), return_exceptions=True)
+        return sum(not isinstance(outcome, Exception) for outcome in outcomes)
+
+    assert [await granted(user) for user in (greedy, greedy, modest, modest)] == [32, 0, 2, 0]
+    await asyncio.sleep(90)
+    assert [await granted(user) for user in (modest, greedy)] == [32, 2]
+    assert await granted({"metadata": [], "timeout": 5}) == 2, "callers without a user share a reserve"

@@ -94,8 +94,10 @@ async def test_campaign_whose_value_stays_is_not_reported_as_denied(
     await asyncio.sleep(1)
     await leader.call("Resign", leader=proof)
     assert (await leader.call("Leader", name=b"e")).kv.value == b"new"
-    with pytest.raises(EtcdError, match="request timed out"):
+    with pytest.raises(EtcdError, match="request timed out") as raised:
         await waiting
+    assert "PERMISSION_DENIED" in str(raised.value.__cause__)
+    assert proof.key.decode() not in str(raised.value.__cause__)
 
 
 @pytest.mark.parametrize(

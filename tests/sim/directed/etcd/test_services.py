@@ -16,7 +16,7 @@ from kvapi.v1.members_pb2 import ClusterMap
 from kvclient import AsyncClient
 from kvnode import limits
 from kvnode.etcd.handlers import Handlers
-from kvnode.etcd.session import member_id
+from kvnode.etcd.session import REQUIRE_LEADER, member_id
 from kvnode.observability.recorder import LONG_POLL
 from kvnode.security import rbac
 from kvnode.types import STRONG
@@ -335,3 +335,21 @@ async def test_promotion_is_refused_while_a_revision_is_partly_copied(
     await etcd.change(copy={"events": [second], "first_ordinal": 1, "revision": 6})
     await etcd.change(copy={"promote": True})
     assert (await etcd.list()).count == 2
+
+
+@on_simulated_cluster()
+async def test_campaign_that_loses_the_shard_leader_does_not_deny_its_write(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """Invariant 12: "no leader" would mean that the call had no effect, but its key stays in the queue."""
+    leader = await create(cluster)
+    await leader.call("Campaign", name=b"e")
+    waiter = Caller(cluster)
+    waiter.metadata = [REQUIRE_LEADER]
+    lease = (await waiter.call("LeaseGrant", TTL=600)).ID
+    waiting = asyncio.ensure_future(waiter.call("Campaign", name=b"e", lease=lease, value=b"v"))
+    await asyncio.sleep(1)
+    cluster.cut_off("n1")
+    with pytest.raises(EtcdError, match="request timed out"):
+        await waiting
+    assert (await leader.call("Range", key=b"e/%x" % lease, serializable=True)).kvs[0].value == b"v"
