@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import lru_cache, partialmethod
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import grpc
 
@@ -50,6 +51,8 @@ class _Channel:
         self._reload_at = time.monotonic() + RELOAD_INTERVAL_S
         self._former: list[Any] = []
         self._closing: set[asyncio.Task[None]] = set()
+        self.bound: WeakKeyDictionary[_Method, tuple[Any, Any]] = WeakKeyDictionary()
+        """Each method's inner channel and callable. A renewal drops them, so that old channels can close."""
 
     def _method(self, shape: str, path: str, **codecs: Any) -> _Method:
         return _Method(self, lambda inner: getattr(inner, shape)(path, **codecs))
@@ -64,6 +67,7 @@ class _Channel:
                 done = self._former
                 self._former = [self._inner]
                 self._inner, self.credentials = renewed
+                self.bound = WeakKeyDictionary()
                 # A blocking channel closes by itself after its last RPC.
                 if done and not isinstance(self._inner, grpc.Channel):
                     self._closing.add(closing := asyncio.create_task(done[0].close(CALLS_END_WITHIN_S)))
@@ -88,7 +92,6 @@ class _Method:
     def __init__(self, channel: _Channel, bind: Callable[[Any], Any]) -> None:
         self._channel = channel
         self._bind = bind
-        self._bound: tuple[Any, Any] = None, None
 
     def __call__(self, *request: Any, metadata: Any = None, **options: Any) -> Any:
         return self._current()(*request, metadata=self._with_token(metadata), **options)
@@ -97,9 +100,11 @@ class _Method:
         return self._current().future(*request, metadata=self._with_token(metadata), **options)
 
     def _current(self) -> Any:
-        if (inner := self._channel.inner()) is not self._bound[0]:
-            self._bound = inner, self._bind(inner)
-        return self._bound[1]
+        inner = self._channel.inner()
+        bound = self._channel.bound.get(self)
+        if bound is None or bound[0] is not inner:  # Another thread may have renewed the channel meanwhile.
+            bound = self._channel.bound[self] = inner, self._bind(inner)
+        return bound[1]
 
     def _with_token(self, metadata: Any) -> Any:
         token = self._channel.credentials.token

@@ -2,12 +2,12 @@
 
 A restart resets most of these, so each process is evaluated separately. After its warm-up, the median of the
 last third of its samples is compared with the median of the first third. Medians ignore the peaks that
-backups and snapshots cause.
+backups and snapshots cause. Threads are compared by their lower quartile.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
 
@@ -26,11 +26,17 @@ class Resource:
     allowance: float
     allowance_share: float = 0.0
     unit: int = 1
+    level: Callable[[Sequence[float]], float] = median
+
+
+def _lower_quartile(values: Sequence[float]) -> float:
+    return sorted(values)[len(values) // 4]
 
 
 RESOURCES: Mapping[str, Resource] = {
     "memory_bytes": Resource("memory (MiB)", MIB, 0.03, MIB),
-    "threads": Resource("threads", 1),
+    # The blocking client has three more threads for about half of the time, so their median would be random.
+    "threads": Resource("threads", 1, level=_lower_quartile),
     "descriptors": Resource("descriptors", 4),
     "disk_bytes": Resource("disk (MiB)", MIB, 0.1, MIB),
     "metric_series": Resource("metric series", 0, 0.03),
@@ -49,7 +55,7 @@ class Sample:
 
 @dataclass(frozen=True)
 class Trend:
-    """The medians of one resource of one process in the first and last third of the time after warm-up."""
+    """The levels of one resource of one process in the first and last third of the time after warm-up."""
 
     process: str
     pid: int
@@ -79,11 +85,9 @@ def trends(samples: Iterable[Sample]) -> list[Trend]:
             if len(measured) >= 3 and measured[-1].at_s - measured[0].at_s >= EVALUATED_S_MIN:
                 values = [sample.values[name] for sample in measured]
                 third = len(values) // 3
-                found.append(
-                    Trend(
-                        process, pid, resource, median(values[:third]), median(values[-third:]), max(values)
-                    )
-                )
+                early = resource.level(values[:third])
+                late = resource.level(values[-third:])
+                found.append(Trend(process, pid, resource, early, late, max(values)))
     return found
 
 

@@ -49,6 +49,19 @@ def test_short_peak_at_the_end_passes_and_is_shown() -> None:
     assert table(found).splitlines()[-1] == "| n1 | – | – | – | 4.0 → 4.0 (40.0) | – |"
 
 
+@pytest.mark.parametrize(("early_share", "late_share", "leaked"), [(0.4, 0.6, 0), (0.6, 0.4, 2)])
+def test_short_lived_threads_neither_count_as_a_leak_nor_hide_one(
+    early_share: float, late_share: float, leaked: int
+) -> None:
+    """Three threads exist during a share of every five minutes."""
+
+    def threads(minute: float) -> float:
+        share, permanent = (early_share, 22) if minute < 40 else (late_share, 22 + leaked)
+        return permanent + 3 * (minute % 5 < 5 * share)
+
+    assert bool(failures(trends(hour_of("threads", threads)), ["n1"])) == bool(leaked)
+
+
 def test_restart_does_not_hide_a_leak() -> None:
     """Each process is evaluated separately, so the lower memory use after the restart does not matter."""
     samples = hour_of(
