@@ -139,7 +139,7 @@ async def _acquire(
         check_still_allowed(writer.response_authorization)  # Waiting has needed only read permission.
     except BaseException as error:
         backend.tasks.start(_leave(backend, key, entering), "leave a queue")
-        if created and isinstance(error, KvnodeError):
+        if created and isinstance(error, KvnodeError) and not isinstance(error, OutcomeUnknown):
             # Invariant 12: the error of a read may be definite, but the key was written and may remain.
             # Invariant 27: the message of that error may name the key of another candidate.
             raise OutcomeUnknown(

@@ -72,8 +72,9 @@ async def test_waiter_that_may_no_longer_write_does_not_become_the_holder(
     await asyncio.sleep(1)
     set_permissions(waiter, read=[PREFIX])
     await holder.call("Unlock", key=key)
-    with pytest.raises(EtcdError, match="request timed out"):
+    with pytest.raises(EtcdError, match="request timed out") as raised:
         await waiting
+    assert "lost its permission" in str(raised.value.__cause__)
     await asyncio.wait_for(holder.call("Lock", name=b"l"), 5)
 
 
