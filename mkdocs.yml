@@ -102,6 +102,7 @@ nav:
           - Mutation testing: mutants.md
           - Nemesis: nemesis.md
           - Fuzzing: fuzzing.md
+          - Release evidence: evidence.md
       - Project:
           - Contributing: repository/CONTRIBUTING.md
           - Releasing: releasing.md
