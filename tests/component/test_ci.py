@@ -76,27 +76,37 @@ async def test_interrupted_group_cleans_up_and_counts_as_failed(tmp_path: Path) 
 
 @pytest.mark.parametrize(
     ("changed", "turn", "complete"),
-    [([], 3, "a"), ([], 4, "b"), (["other"], 5, "c"), (["c/deep/file"], 0, "ac"), (None, 0, "abc")],
+    [([], 3, "a"), ([], 4, "b"), (["other"], 5, "c"), (["c/deep/file"], 0, "ca"), (None, 0, "abc")],
 )
 def test_optional_group_runs_completely_after_a_change_or_in_its_turn(
     changed: list[str] | None, turn: int, complete: str
 ) -> None:
-    chosen = for_commit(OPTIONAL, changed, turn)
+    required, later = for_commit(OPTIONAL, changed, turn)
+    chosen = required + later
     assert "".join(group.name for group in chosen if group.command == "complete") == complete
 
 
-def test_broad_change_runs_only_the_next_few_optional_groups_completely() -> None:
-    groups = [Group(name, "lane", "complete", smoke="smoke", own_files=["*"]) for name in "abcdef"]
-    chosen = for_commit(groups, ["pins"], 5)
-    assert "".join(group.name for group in chosen if group.command == "complete") == "af"
-    assert chosen[2].scope == "smoke test, although pins has changed"
+@pytest.mark.parametrize(("until_s", "extended"), [(0, []), (600, ["true"])])
+async def test_complete_group_needs_time_and_a_passed_smoke_test(
+    tmp_path: Path, until_s: float, extended: list[str]
+) -> None:
+    groups = [
+        Group(name, "lane", f"touch {name}.ran", smoke=name, own_files=["*"]) for name in ("true", "false")
+    ]
+    required, complete = for_commit(groups, ["pins"], 0)
+    assert required[0].scope == "smoke test, although pins has changed"
+    runner = Runner(tmp_path, Results(tmp_path))
+    await runner.run(required)
+    await runner.extend(complete, until_s)
+    assert [name for name in ("true", "false") if (tmp_path / f"{name}.ran").exists()] == extended
+    assert list(runner.extended) == extended
 
 
 def test_summary_names_the_groups_that_ran_only_their_smoke_tests() -> None:
-    first, *others = [group.name for group in GROUPS if group.smoke]
-    note = omissions(for_commit(GROUPS, [], 0))[0]
-    assert f": {', '.join(others)}." in note
-    assert first in omissions(with_needs(GROUPS, ["style"]))[0]
+    optional = [group.name for group in GROUPS if group.smoke]
+    note = omissions(for_commit(GROUPS, [], 0)[0])[0]
+    assert f": {', '.join(optional)}." in note
+    assert optional[0] in omissions(with_needs(GROUPS, ["style"]))[0]
 
 
 def test_changes_include_all_recent_commits_and_the_working_tree(tmp_path: Path) -> None:

@@ -16,22 +16,29 @@ from tools.ci.runner import Runner
 from tools.wheels import BUILD, ROOT
 
 GROUPS = (*FAST, *REMAINING)
+EXTEND_UNTIL_S = 45 * 60
+"""No complete optional group begins after this time. The longest takes 25 minutes, and CI allows 90."""
 
 
 def main() -> int:
     """Run the groups that the command line selects, and return the exit code."""
     options = _parse_arguments()
+    complete: list[Group] = []
     if options.remaining == "commit":
-        selected = for_commit(REMAINING, changed_files(ROOT, os.environ.get("CI_BASE")), turn_of(ROOT))
+        selected, complete = for_commit(
+            REMAINING, changed_files(ROOT, os.environ.get("CI_BASE")), turn_of(ROOT)
+        )
     elif options.remaining == "all":
         selected = list(REMAINING)
     else:
         selected = with_needs(GROUPS, options.groups) or list(FAST)
-    reported = [*FAST, *selected] if options.remaining else selected
     results = Results(BUILD / "test-results")
     # This variable would pass the arguments of the calling make to every make that a group starts.
     os.environ.pop("MAKEFLAGS", None)
-    asyncio.run(_run_until_interrupted(Runner(ROOT, results), selected))
+    runner = Runner(ROOT, results)
+    asyncio.run(_run_until_interrupted(runner, selected, complete))
+    selected = [runner.extended.get(group.name, group) for group in selected]
+    reported = [*FAST, *selected] if options.remaining else selected
     failed = [group for group in reported if results.outcomes(group)["failed"]]
     for group in failed:
         if output := results.log_tail(group):
@@ -67,8 +74,12 @@ def _parse_arguments() -> argparse.Namespace:
     return options
 
 
-async def _run_until_interrupted(runner: Runner, groups: Sequence[Group]) -> None:
-    task = asyncio.create_task(runner.run(groups))
+async def _run_until_interrupted(runner: Runner, groups: Sequence[Group], complete: Sequence[Group]) -> None:
+    async def run() -> None:
+        await runner.run(groups)
+        await runner.extend(complete, EXTEND_UNTIL_S)
+
+    task = asyncio.create_task(run())
     for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         if signum == signal.SIGINT or signal.getsignal(signum) != signal.SIG_IGN:  # This honors nohup.
             asyncio.get_running_loop().add_signal_handler(signum, task.cancel)

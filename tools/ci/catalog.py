@@ -164,7 +164,7 @@ REMAINING = (
     Group(
         "unit-compiled",
         COMPUTING,
-        f"{WHEEL_PYTEST} -m 'not slow and not interpreted'"
+        f"{WHEEL_PYTEST} {BY_TEST} 2 -m 'not slow and not interpreted'"
         " --ignore=tests/unit/{benchmarks,config,doctor,kvctl}"
         " tests/unit tests/golden tests/component/{kvwire,storage} tests/sim/directed",
         ("wheel",),

@@ -13,8 +13,6 @@ RECENT_S = 4 * 3600
 """Without a base commit, the commits this long before the last one count as changes too, because a push may
 hold several.
 """
-COMPLETE_MAX = 2
-"""The optional groups that one commit runs completely. More would endanger the time limit of CI."""
 
 
 @dataclass(frozen=True)
@@ -41,29 +39,30 @@ class Group:
     scope: str = ""
 
 
-def for_commit(groups: Sequence[Group], changed: Sequence[str] | None, turn: int) -> list[Group]:
-    """Reduce each optional group to its smoke test, unless its own files have changed or it has its turn.
+def for_commit(
+    groups: Sequence[Group], changed: Sequence[str] | None, turn: int
+) -> tuple[list[Group], list[Group]]:
+    """Return the groups that a commit must run, and those that it runs afterwards while there is time.
 
-    If more than `COMPLETE_MAX` groups qualify, those whose turn comes next run completely. If `changed` is
-    None, the changes are unknown and all groups run completely.
+    The first list has the smoke test of each optional group. The second has the complete groups whose own
+    files have changed, in the order of their turns, and then the one that has its turn. If `changed` is None,
+    the changes are unknown and all groups must run completely.
     """
     if changed is None:
         scope = "complete, because git cannot list the changes"
-        return [replace(group, scope=scope) if group.smoke else group for group in groups]
+        return [replace(group, scope=scope) if group.smoke else group for group in groups], []
     optional = [group for group in groups if group.smoke]
     first = turn % len(optional)
-    chosen = {}
-    complete = 0
-    for group in optional[first:] + optional[:first]:
+    reduced = {}
+    complete = []
+    for group in optional[first + 1 :] + optional[: first + 1]:
         own = [path for path in changed if any(fnmatch(path, pattern) for pattern in group.own_files)]
         reason = f"{own[0]} has changed" if own else "it has its turn" if group is optional[first] else ""
-        if reason and complete < COMPLETE_MAX:
-            complete += 1
-            chosen[group.name] = replace(group, scope=f"complete, because {reason}")
-        else:
-            scope = f"smoke test, although {reason}" if reason else "smoke test"
-            chosen[group.name] = replace(group, command=group.smoke, scope=scope)
-    return [chosen.get(group.name, group) for group in groups]
+        scope = f"smoke test, although {reason}" if reason else "smoke test"
+        reduced[group.name] = replace(group, command=group.smoke, scope=scope)
+        if reason:
+            complete.append(replace(group, scope=f"complete, because {reason}"))
+    return [reduced.get(group.name, group) for group in groups], complete
 
 
 def with_needs(groups: Sequence[Group], names: Sequence[str]) -> list[Group]:
