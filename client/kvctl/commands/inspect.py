@@ -96,7 +96,9 @@ def transfer_leader(
     with context.admin() as admin:
         shard_map = admin.topology()
         admin.prefer_leader(shard_map, shard)  # Only the leader can transfer leadership.
-        _, response = admin.any(lambda stub, timeout_s: stub.TransferLeadership(request, timeout=timeout_s))
+        response = admin.at_leader(
+            lambda stub, timeout_s: stub.TransferLeadership(request, timeout=timeout_s)
+        )
     to = member_named(to, _names(shard_map))
     led_before = any(placement.shard == shard and placement.leader == to for placement in shard_map.shards)
     already_leader = to != "" and led_before and response.leader == to

@@ -27,6 +27,7 @@ ATTEMPT_TIMEOUT_S_MIN = 0.5
 The total timeout is divided among the endpoints, because a frozen node accepts connections but never
 responds.
 """
+REDIRECTS_MAX = 3
 NODE_UNREACHABLE_REASONS = ("UNAVAILABLE", "NOT_A_MEMBER", "DEADLINE_EXCEEDED")
 """The error reasons that concern only one node, so that the next endpoint is worth trying."""
 
@@ -107,6 +108,17 @@ class Admin(Channels):
         if len(self.endpoints) > 1:
             failure.message = f"none of {', '.join(self.endpoints)} responded; last error: {failure.message}"
         raise failure
+
+    def at_leader(self, call: Callable[[cluster_pb2_grpc.ClusterStub, float], Response]) -> Response:
+        """Call like `any`, but follow the nodes that name another leader, as after an election."""
+        for _ in range(REDIRECTS_MAX):
+            try:
+                return self.any(call)[1]
+            except CliError as error:
+                if error.reason != "NOT_LEADER" or not error.metadata.get("leader"):
+                    raise
+                self.endpoints = list(dict.fromkeys([error.metadata["leader"], *self.endpoints]))
+        return self.any(call)[1]
 
     def each(self, addresses: Sequence[str], call: StartCall) -> dict[str, Any]:
         """Call all addresses concurrently, and return the response or `CliError` of each.

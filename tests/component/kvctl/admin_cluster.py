@@ -23,6 +23,8 @@ class AdminNode(FakeNode):
         self.transaction_infos: list[cluster_pb2.TransactionInfo] = []
         self.hot_keys: list[cluster_pb2.HotKey] = []
         self.refuses_to_resolve = False
+        self.successor = ""
+        """The node that becomes the leader just before this one receives a request for a transfer."""
         self.failing_rpcs: list[str] = []
         """Names of RPCs that fail with UNAVAILABLE. Each entry fails one call."""
         self.trace_lines: list[str] = []
@@ -67,6 +69,10 @@ class AdminNode(FakeNode):
         """Make the target the leader immediately."""
 
         def transfer() -> cluster_pb2.TransferLeadershipResponse:
+            if self.successor:
+                self.cluster.elect(request.shard, self.successor)
+                hint = {"leader": self.cluster.nodes[self.successor].address}
+                raise Refusal(grpc.StatusCode.FAILED_PRECONDITION, "NOT_LEADER", hint)
             if self.cluster.leaders[request.shard] == request.to:
                 term = self.cluster.shards[request.shard].term
                 return cluster_pb2.TransferLeadershipResponse(leader=request.to, term=term)

@@ -6,6 +6,7 @@ The commands are `locate`, `status`, `liveness`, `topology`, `transfer-leader`, 
 from __future__ import annotations
 
 import json
+from typing import cast
 
 import grpc
 import pytest
@@ -17,7 +18,7 @@ from kvctl.cli.errors import CliError, ExitCode
 from kvctl.cli.table import layout
 from kvctl.commands.status import interpreted_notes, nodes_table
 from kvctl.remote.admin import Admin, Member
-from tests.component.kvctl.admin_cluster import AdminCluster
+from tests.component.kvctl.admin_cluster import AdminCluster, AdminNode
 from tests.support.fake_cluster import Fault, Refusal
 from tests.support.kvctl_runner import Run
 
@@ -194,6 +195,19 @@ def test_liveness_and_topology_show_members_and_leaders(run: Run, cluster: Admin
 def test_transfer_leader_prints_new_leader_and_term(run: Run, cluster: AdminCluster) -> None:
     assert run("transfer-leader", "2", "n1").out == "n1 leads shard 2 in term 2\n"
     assert cluster.leaders[2] == "n1"
+
+
+def test_transfer_leader_follows_a_leader_that_has_just_changed(run: Run, cluster: AdminCluster) -> None:
+    cluster.elect(2, "n2")
+    cast("AdminNode", cluster.nodes["n2"]).successor = "n3"
+    assert run("transfer-leader", "2", "n1").out.startswith("n1 leads shard 2")
+
+
+def test_transfer_leader_gives_up_if_the_nodes_refer_to_each_other(run: Run, cluster: AdminCluster) -> None:
+    cluster.elect(2, "n2")
+    cast("AdminNode", cluster.nodes["n2"]).successor = "n3"
+    cast("AdminNode", cluster.nodes["n3"]).successor = "n2"
+    assert "kvctl topology" in run("transfer-leader", "2", "n1").err
 
 
 def test_transfer_to_current_leader_is_a_no_op(run: Run, cluster: AdminCluster) -> None:
