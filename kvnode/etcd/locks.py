@@ -22,6 +22,7 @@ from kvnode.codec.messages import (
     EtcdEvent,
     EtcdKeyValue,
     EtcdLeaseGrantRequest,
+    EtcdLeaseRequest,
     EtcdPutRequest,
     EtcdRangeRequest,
     EtcdRangeResponse,
@@ -113,13 +114,36 @@ async def observe(
 async def _acquire(
     session: Session, name: bytes, lease: int, value: bytes
 ) -> tuple[EtcdResponseHeader | None, EtcdKeyValue]:
+    """Wait for a lock or an election with the caller's lease, or with a new one if `lease` is 0."""
+    if lease:
+        return await _queue(session, name, lease, value)
+    granted = (
+        await session.call(KeyspaceRequest(lease_grant=EtcdLeaseGrantRequest(TTL=DEFAULT_TTL_S)))
+    ).lease
+    assert granted is not None
+    try:
+        return await _queue(session, name, granted.ID, value)
+    except KvnodeError as error:
+        if error.definite:
+            await _undo_grant(session, granted.ID, error)
+        raise
+
+
+async def _undo_grant(session: Session, lease: int, cause: KvnodeError) -> None:
+    """Revoke the lease of a call that has failed, or raise `OutcomeUnknown` (invariant 12)."""
+    try:
+        await session.call(KeyspaceRequest(lease_revoke=EtcdLeaseRequest(ID=lease)))
+    except KvnodeError as error:
+        if error.metadata.get("kind") != ErrorKind.LEASE_NOT_FOUND:
+            raise OutcomeUnknown(
+                f"the call has failed with {cause.reason}, but lease {lease} may remain for {DEFAULT_TTL_S} s"
+            ) from error
+
+
+async def _queue(
+    session: Session, name: bytes, lease: int, value: bytes
+) -> tuple[EtcdResponseHeader | None, EtcdKeyValue]:
     """Enter the queue of a lock or an election, and return the own key once it is the first."""
-    if not lease:
-        granted = (
-            await session.call(KeyspaceRequest(lease_grant=EtcdLeaseGrantRequest(TTL=DEFAULT_TTL_S)))
-        ).lease
-        assert granted is not None
-        lease = granted.ID
     key = b"%b/%x" % (name, lease)
     backend = session.backend
     # The write outlasts a cancelled call, because only its result tells whether the call must delete the key.

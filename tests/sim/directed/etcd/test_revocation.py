@@ -134,3 +134,17 @@ async def test_gateway_discards_a_response_whose_permission_ends_while_it_is_ren
     await asyncio.sleep(5)
     assert len(client.received) < gateway.RENDERED_PER_TURN_BYTES
     assert error in client.received.partition(b"\r\n\r\n")[2]
+
+
+@pytest.mark.parametrize("method", ["Lock", "Campaign"])
+@on_simulated_cluster(nodes=1)
+async def test_denied_call_without_a_lease_leaves_none(
+    cluster: SimulatedCluster, kv: AsyncClient, method: str
+) -> None:
+    """Invariant 12: the node has granted a lease before it finds that the caller may not write the key."""
+    admin = await create(cluster)
+    user = Caller(cluster)
+    set_permissions(user, write=[PREFIX + b"own/"])
+    with pytest.raises(EtcdError, match="permission denied"):
+        await user.call(method, name=b"other")
+    assert not (await admin.call("LeaseLeases")).leases
