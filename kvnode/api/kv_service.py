@@ -15,9 +15,9 @@ from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.api.admission import AdmissionController, Admitted
 from kvnode.api.batch import Batch
-from kvnode.api.large_requests import SMALL_REQUEST_PARTS_MAX, LargeRequests
+from kvnode.api.large_requests import LargeRequests, may_be_large, weight_of
 from kvnode.api.lease_handlers import LeaseHandlers
-from kvnode.api.methods import KEYSPACES_SERVICE, KvRequest, Method, may_write
+from kvnode.api.methods import KvRequest, Method, may_write
 from kvnode.api.validation import kv, lease, txn
 from kvnode.codec.messages import (
     BatchRequest,
@@ -104,13 +104,15 @@ class KvService:
 
     def may_parse(self, method: Method, message: bytes) -> bool:
         """Return False if an admitted request must be passed to `wait_for_turn`, because it is large."""
-        return not _may_be_large(method, len(message)) or self._large_requests.may_start(message)
+        return not may_be_large(method, len(message)) or self._large_requests.may_start(
+            weight_of(method, message)
+        )
 
     def wait_for_turn(
-        self, method: Method, call: Call, sender: str, size_bytes: int, start: Callable[[], None]
+        self, method: Method, call: Call, sender: str, message: bytes, start: Callable[[], None]
     ) -> None:
         """Call `start` in a later loop iteration, or fail the call if too many large requests wait."""
-        if not self._large_requests.add(sender, call, size_bytes, start):
+        if not self._large_requests.add(sender, call, weight_of(method, message), len(message), start):
             self._reject(method, call)
 
     def _should_shed(self, label: str, now: Seconds) -> bool:
@@ -155,7 +157,7 @@ class KvService:
         if (
             call.hops
             or method.is_renewal
-            or (_may_be_large(method, size_bytes) and self._large_requests.is_busy)
+            or (may_be_large(method, size_bytes) and self._large_requests.is_turn)
         ):
             served.start()
         else:
@@ -245,10 +247,6 @@ class KvService:
         if isinstance(request, kv_pb2.OperationRequest):
             return CoroutineOperation(services, context, partial(services.router.operation, request, context))
         return CoroutineOperation(services, context, partial(self._leases.serve, request, context))
-
-
-def _may_be_large(method: Method, size_bytes: int) -> bool:
-    return size_bytes > SMALL_REQUEST_PARTS_MAX and method.service == KEYSPACES_SERVICE  # A part has a byte.
 
 
 def _token_of(request: KvRequest) -> bytes:

@@ -74,6 +74,7 @@ class Method:
         self.label = name.lower()
         """The operation's name in metrics and traces."""
         self.is_renewal = name in ("Renew", "KeepAlive")
+        self.has_operations = name in ("Batch", "Txn") and service != KEYSPACES_SERVICE
         self._decode = decode
         is_native = service != KEYSPACES_SERVICE
         self._size_bytes_max = request_size_bytes_max(self.path)

@@ -56,7 +56,7 @@ class RelayedMethods:
             self._serve(method, call, message)
         else:
             start = partial(self._on_turn, method, call, message)
-            self._kv.wait_for_turn(method, call, call.sender, len(message), start)
+            self._kv.wait_for_turn(method, call, call.sender, message, start)
 
     def _on_turn(self, method: methods.Method, call: RelayedCall, message: bytes) -> None:
         call.check_access_rules()

@@ -17,6 +17,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any, Final, TypeAlias, TypeVar
 
+from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import DecodeError
 from google.protobuf.message import Message as LibraryMessage
 from librt.strings import BytesWriter, read_i64_le, write_i64_le
@@ -358,6 +359,15 @@ class Reader:
         with suppress(DecodeError):  # The decoder reports it.
             self.skim(descriptor, len(self._data), 0)
         return max(parts_left - self._parts_left, (fields_left - self._fields_left) // FIELDS_PER_PART)
+
+    def count_fields(self) -> int:
+        """Return the number of top-level fields. Counting ends at a fault or the limit."""
+        fields_left = self._fields_left
+        try:
+            self.skim(Empty.DESCRIPTOR, len(self._data), 0)
+        except DecodeError:  # The decoder reports it.
+            pass
+        return fields_left - self._fields_left
 
     def skim(self, descriptor: Any, end: int, depth: int) -> None:
         """Count the parts of the message that extends to `end`, in any encoding that the library accepts."""

@@ -13,6 +13,7 @@ from typing import Final
 
 from kvnode import limits
 from kvnode.codec.messages import ResolveCommand
+from kvnode.concurrency.prepare_queue import PrepareQueue
 from kvnode.protocol.two_phase_commit.lock_queue import LockQueue, Waiter
 from kvnode.protocol.two_phase_commit.locks import WORK_COUNTED_MIN, Locks, LockTable
 from kvnode.runtime.waiters import resolve
@@ -37,6 +38,7 @@ class ShardQueue:
         """The transactions that wait for room in the work queue before they join `queue`, oldest first."""
         self.replica = replica
         self.queue = LockQueue()
+        self.prepares = PrepareQueue(replica)
         self.claims = LockTable()
         """The locks promised to dequeued transactions whose prepares are not applied yet."""
         self.releasing: dict[Txn, ResolveCommand | None] = {}

@@ -24,6 +24,7 @@ from contextlib import contextmanager, suppress
 from kvcommon.key_text import quote_key
 from kvnode import limits
 from kvnode.concurrency.lock_claims import LockClaims, ShardQueue
+from kvnode.concurrency.prepare_queue import Demand
 from kvnode.concurrency.wait_estimate import estimate_hold_time
 from kvnode.errors import DeadlineExpired, NoLeader, Overloaded
 from kvnode.observability.activity import Activity
@@ -163,11 +164,7 @@ class LockWaitQueue:
                 raise DeadlineExpired(
                     self._timeout_message(replica, shard_queue.conflicts(wanted, me)) + "; nothing was stored"
                 )
-            if not replica.takes_proposals:
-                raise NoLeader(
-                    f"shard {replica.shard}: this node is no longer the leader; try again",
-                    shard=replica.shard,
-                )
+            _check_leader(replica)
             if me is not None and now >= wound_at:
                 for holder in wounded_by(me, shard_queue.conflicts(wanted, me)):
                     self.push(replica.shard, holder)
@@ -177,6 +174,34 @@ class LockWaitQueue:
                     break
             await self._until_room_to_join(shard_queue, context, me)
         context.timeline.enter(ADMISSION)
+
+    async def until_granted(self, shard_queue: ShardQueue, demand: Demand, context: RequestContext) -> None:
+        """Wait until the shard has room for a prepare. The errors are those of `until_free`.
+
+        The caller must call `PrepareQueue.release` however the wait ends.
+        """
+        replica = shard_queue.replica
+        context.timeline.enter(LOCK_WAIT)
+        while not demand.is_granted:
+            shard_queue.prepares.release(demand)
+            if self._loop.time() >= context.deadline:
+                raise DeadlineExpired(
+                    f"shard {replica.shard}: the deadline expired while too many other transactions were "
+                    "prepared; nothing was stored"
+                )
+            _check_leader(replica)
+            with self._admitted(shard_queue, context):
+                future: asyncio.Future[None] = self._loop.create_future()
+                shard_queue.prepares.add(demand, future)
+                await wait_for_change(future, context.deadline, [replica.waiters], ShardWaiters.for_leader)
+        context.timeline.enter(ADMISSION)
+
+    def tick(self) -> None:
+        """Push the transactions that keep older ones from finding room. See `prepare_queue`."""
+        for shard, shard_queue in self.queues.items():
+            if shard_queue.prepares.waiting:
+                for holder in shard_queue.prepares.on_tick(shard_queue.queue):
+                    self.push(shard, holder)
 
     # ---- reads ---------------------------------------------------------------------------------------------
 
@@ -305,3 +330,10 @@ class LockWaitQueue:
         anchor = f" (its anchor is shard {prepared.command.anchor})" if prepared else ""
         more = f" and {len(holders) - 1} more" if len(holders) > 1 else ""
         return f"{expired} while transaction {holders[0]}{anchor}{more} held a lock on the requested keys"
+
+
+def _check_leader(replica: Replica) -> None:
+    if not replica.takes_proposals:
+        raise NoLeader(
+            f"shard {replica.shard}: this node is no longer the leader; try again", shard=replica.shard
+        )

@@ -24,7 +24,7 @@ from kvnode.codec.messages import (
     TransactionStatusRequest,
     TransactionStatusResponse,
 )
-from kvnode.errors import InvalidRequest, Overloaded, SessionExpired
+from kvnode.errors import InvalidRequest, SessionExpired
 from kvnode.invariant import invariant
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.messages import (
@@ -48,7 +48,7 @@ Answer = TypeVar("Answer")
 Steps = Generator[Locks | Command | None, ApplyResult, Answer]
 """The steps of a handler.
 
-- `Locks`: wait until no other transaction holds a conflicting lock.
+- `Locks`: wait until no other transaction holds a conflicting lock, and the shard has room for a vote.
 - `Command`: propose the command and send back its result.
 - None: wait until every entry that may be committed by now has been applied.
 """
@@ -72,10 +72,6 @@ def prepare(request: PrepareRequest, machine: StateMachine) -> Steps[PrepareResp
         end = transactions.outcome_of(txn)
         if end is not None:
             result = AlreadyResolved(end, transactions.horizon)
-        elif transactions.is_full and txn not in transactions.prepared:
-            raise Overloaded(
-                f"shard {request.shard} has too many transactions in flight; try again", shard=request.shard
-            )
         else:
             result = yield Command(prepare=command)
     if isinstance(result, AlreadyResolved):

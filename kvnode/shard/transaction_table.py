@@ -204,10 +204,14 @@ class TransactionTable:
     @property
     def is_full(self) -> bool:
         """True if no further transaction can be prepared."""
+        return not self.has_room(0, 0, 0)
+
+    def has_room(self, count: int, size_bytes: int, ranges: int) -> bool:
+        """Return True if a transaction could be prepared after `count` others with these totals."""
         return (
-            len(self.prepared) >= rules.TRANSACTIONS_PREPARED_PER_SHARD_MAX
-            or self.size_bytes >= rules.TRANSACTIONS_PREPARED_SIZE_BYTES_MAX
-            or self.locks.ranges >= rules.TRANSACTION_RANGES_PER_SHARD_MAX
+            len(self.prepared) + count < rules.TRANSACTIONS_PREPARED_PER_SHARD_MAX
+            and self.size_bytes + size_bytes < rules.TRANSACTIONS_PREPARED_SIZE_BYTES_MAX
+            and self.locks.ranges + ranges < rules.TRANSACTION_RANGES_PER_SHARD_MAX
         )
 
     # ---- transitions ---------------------------------------------------------------------------------------

@@ -26,6 +26,7 @@ from kvnode.codec.messages import (
     TransactionStatusRequest,
     TransactionStatusResponse,
 )
+from kvnode.concurrency.prepare_queue import Demand, PrepareQueue
 from kvnode.errors import InvalidRequest, KvnodeError, NotLeader, StaleShardMap
 from kvnode.observability.outcomes import outcome_of
 from kvnode.observability.recorder import Recorder
@@ -183,6 +184,7 @@ class _Step(_ShardRequest):
         self._leader: Replica | None = None
         self._steps: Steps[StepResponse] | None = None
         self._is_releasing = False
+        self._room: tuple[PrepareQueue, Demand] | None = None
 
     def advance(self) -> None:
         """Check the request and begin its steps."""
@@ -225,6 +227,7 @@ class _Step(_ShardRequest):
         assert self._steps is not None
         if isinstance(result, Locked):  # With its claim, the prepare would repeat without waiting.
             self.services.locks.claims.release(replica, self._txn)
+            self._release_room()
         try:
             step = self._steps.send(result)
         except StopIteration as end:
@@ -266,10 +269,27 @@ class _Step(_ShardRequest):
         # In the anchor, the coordinator has waited for the claim. If a younger waiter got it now, each of the
         # two transactions would lock one shard, and the older one would have to wound the other.
         if claims.has_claim(replica, txn) or claims.try_claim(replica, wanted, txn):
-            self.on_result(replica, None)
+            self._take_room(replica, wanted, None)
         else:
             until_free = partial(locks.until_free, replica, wanted, self.context, txn, txn)
-            self.wait(until_free, partial(self.on_result, replica))
+            self.wait(until_free, partial(self._take_room, replica, wanted))
+
+    def _take_room(self, replica: Replica, wanted: Locks, _: object) -> None:
+        locks = self.services.locks
+        shard_queue = locks.claims.queue_of(replica)
+        demand = Demand(self._txn, len(self._request.encode()), len(wanted.ranges))
+        self._room = (shard_queue.prepares, demand)
+        if shard_queue.prepares.try_grant(demand):
+            self.on_result(replica, None)
+        else:
+            until_granted = partial(locks.until_granted, shard_queue, demand, self.context)
+            self.wait(until_granted, partial(self.on_result, replica))
+
+    def _release_room(self) -> None:
+        room = self._room
+        self._room = None
+        if room is not None:
+            room[0].release(room[1])
 
     def _respond(self, replica: Replica, response: StepResponse) -> None:
         vote = response.vote if isinstance(response, TransactionStatusResponse) else response
@@ -278,7 +298,8 @@ class _Step(_ShardRequest):
         self.finish(response)
 
     def on_end(self, error: BaseException | None) -> None:
-        """Release the transaction's claim and its reservations in this shard."""
+        """Release the transaction's claim, its room and its reservations in this shard."""
+        self._release_room()
         request = self._request
         if self._leader is not None:
             if self._is_releasing:

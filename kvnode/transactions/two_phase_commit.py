@@ -46,8 +46,9 @@ class TwoPhaseCommit(Subsystem):
         self.pushes = Pushes(driver, services.local.replicas, leaders, decisions, push_after)
 
     def tick(self) -> None:
-        """Push the transactions that have been prepared for too long."""
+        """Push the transactions that have been prepared for too long, or that keep older ones waiting."""
         self.pushes.step()
+        self.coordinators.locks.tick()
 
     async def stop(self) -> None:
         """Stop the background work. Other nodes push the transactions that remain."""

@@ -166,6 +166,9 @@ def request_state(node: Node) -> dict[str, int]:
         "windows of the forwarder": len(services.forwarder._windows),
         "shared calls of ReadIndex": len(services.read_indexes._latest),
         "queued requests": len(node.kv._queue),
+        "prepares that have or await room": sum(
+            queue.prepares.granted + len(queue.prepares.waiting) for queue in services.locks.queues.values()
+        ),
         "admitted requests": admission.in_flight,
         "parked requests": admission.parked,
         "parked operations": admission._waiting,

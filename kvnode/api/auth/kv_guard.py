@@ -69,9 +69,7 @@ class KvGuard:
             self._start(caller, user, call, message)
         else:
             sender = f"{self._authorizer.keyspace} {user}"
-            service.wait_for_turn(
-                self._method, call, sender, len(message), partial(self._on_turn, call, message)
-            )
+            service.wait_for_turn(self._method, call, sender, message, partial(self._on_turn, call, message))
 
     def _on_turn(self, call: ClientCall, message: bytes) -> None:
         try:

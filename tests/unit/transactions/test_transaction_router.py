@@ -349,7 +349,7 @@ async def test_full_shard_repeats_an_existing_vote(harness: TwoPhaseHarness) -> 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(rules, "TRANSACTIONS_PREPARED_PER_SHARD_MAX", 1)
         first = await harness.participate(prepare_request(ONE, part(put(b"a"))))
-        with pytest.raises(Overloaded):
+        with pytest.raises(DeadlineExpired, match="too many other transactions"):
             await harness.participate(prepare_request(TWO, part(put(b"b"))))
         again = await harness.participate(prepare_request(ONE, part(put(b"a"))))
     assert (again.state, again.index) == (first.state, first.index) == (PREPARED, first.index)

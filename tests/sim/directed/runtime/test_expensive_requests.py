@@ -14,9 +14,12 @@ from kvclient import AsyncClient, Put
 from kvcommon.hashing import shard_of
 from kvnode import limits, rules
 from kvnode.api import large_requests
+from kvnode.api.methods import METHODS
 from kvnode.codec.messages import KeyspaceChanges, KeyspaceRequest
 from kvnode.etcd import encoding, handlers
+from kvnode.observability.rpc import headers_of
 from kvnode.runtime import flusher
+from kvnode.runtime.call import Call
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.decisions import withhold_decisions
 from tests.sim.directed.etcd.caller import ALL, PREFIX, Caller, EtcdError, create, shard_in
@@ -225,3 +228,30 @@ async def test_requests_for_a_large_revision_take_turns(cluster: SimulatedCluste
     calls = asyncio.gather(*(etcd.request(KeyspaceRequest(changes=changes)) for _ in range(10)))
     assert await iterations_with_work(cluster, calls) >= 9
     assert {response.changes.events[0].kv.value for response in calls.result()} == {VALUE}
+
+
+@pytest.mark.parametrize(("method", "size"), [("Batch", 600), ("Batch", 50), ("Txn", 128)])
+@on_simulated_cluster(nodes=1)
+async def test_native_requests_with_many_operations_take_turns(
+    cluster: SimulatedCluster, kv: AsyncClient, method: str, size: int
+) -> None:
+    """Sixty large batches that started together left a real cluster without leaders."""
+    service = cluster.node("n1").kv
+    puts: list[Any] = [{"put": {"key": b"%d" % number}} for number in range(size)]
+    request = kv_pb2.BatchRequest(operations=puts) if method == "Batch" else kv_pb2.TxnRequest(then=puts)
+    served = next(each for each in METHODS if each.name == method)
+    message = request.SerializeToString()
+    started: list[str] = []
+    for sender in ["flood"] * 40 + ["other"]:
+        if service.may_parse(served, message):
+            started.append(sender)
+        else:
+            call = Call(headers_of(()), sender, None)
+            service.wait_for_turn(served, call, sender, message, partial(started.append, sender))
+    per_iteration = len(started)
+    assert 512 <= per_iteration * size < 512 + size
+    assert service.may_parse(served, kv_pb2.BatchRequest(operations=puts[:16]).SerializeToString())
+    await asyncio.sleep(0)
+    assert len(started) <= 2 * per_iteration
+    await cluster.until(lambda: len(started) == 41)
+    assert started.index("other") == per_iteration + 1
