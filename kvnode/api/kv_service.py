@@ -79,7 +79,7 @@ class KvService:
         self.responses = ResponseMemory(services.driver.loop)
         self._queue: deque[_Request] = deque()
         self._started_in_iteration = 0
-        self._large_requests = LargeRequests(services.driver.loop)
+        self.large_requests = LargeRequests(services.driver.loop)
 
     @property
     def in_flight(self) -> int:
@@ -104,7 +104,7 @@ class KvService:
 
     def may_parse(self, method: Method, message: bytes) -> bool:
         """Return False if an admitted request must be passed to `wait_for_turn`, because it is large."""
-        return not may_be_large(method, len(message)) or self._large_requests.may_start(
+        return not may_be_large(method, len(message)) or self.large_requests.may_start(
             weight_of(method, message)
         )
 
@@ -112,8 +112,15 @@ class KvService:
         self, method: Method, call: Call, sender: str, message: bytes, start: Callable[[], None]
     ) -> None:
         """Call `start` in a later loop iteration, or fail the call if too many large requests wait."""
-        if not self._large_requests.add(sender, call, weight_of(method, message), len(message), start):
+        if not self.large_requests.add(sender, call, weight_of(method, message), len(message), start):
             self._reject(method, call)
+
+    def admit_again(self, method: Method, call: Call, user: str) -> bool:
+        """Repeat `admit` at a request's turn, because waiting requests are not counted as in flight.
+
+        A keyspace's request stays admitted, because etcd's clients would not repeat it.
+        """
+        return not method.has_operations or self.admit(method, call, user)
 
     def _should_shed(self, label: str, now: Seconds) -> bool:
         if not self.admission.should_reject(now, is_flood=True):
@@ -141,8 +148,10 @@ class KvService:
         admitted = (
             None if method.is_renewal else Admitted(self.admission, user, size_bytes, responses, call.peer)
         )
+        is_large = may_be_large(method, size_bytes) and self.large_requests.turn_weight > 0
+        arrived = self.large_requests.turn_arrived if is_large else now
         context = RequestContext(
-            min(deadline, now + limits.REQUEST_WAIT_S_MAX),
+            min(deadline, arrived + limits.REQUEST_WAIT_S_MAX),
             call.hops,
             timeline,
             admitted or UNACCOUNTED,
@@ -152,13 +161,11 @@ class KvService:
         )
         served = _Request(self, call, request, context, admitted)
         call.on_cancel = served.cancel
+        if is_large and isinstance(request, BatchRequest):
+            self.large_requests.on_batch_started(call)
         # A peer's message is started as a whole, so that a forwarded batch stays a batch.
         # Large requests must not gather in the queue, because they have had their turn already.
-        if (
-            call.hops
-            or method.is_renewal
-            or (may_be_large(method, size_bytes) and self._large_requests.is_turn)
-        ):
+        if call.hops or method.is_renewal or is_large:
             served.start()
         else:
             self._start_or_queue(served)
@@ -410,4 +417,6 @@ class _Request:
         self._operation = None
         if self._admitted is not None:
             self._admitted.end()
+        if isinstance(self._request, BatchRequest):
+            self._service.large_requests.on_batch_ended(self._call)
         self._service.instrumentation.finish(self._context.timeline, error)

@@ -14,23 +14,42 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from kvapi.v1 import keyspaces_pb2
+from kvnode import limits
 from kvnode.api.methods import KEYSPACES_SERVICE, Method
 from kvnode.codec.protobuf import Reader
-from kvnode.errors import KvnodeError
+from kvnode.errors import DeadlineExpired, KvnodeError
 from kvnode.routing.operation import unexpected
 from kvnode.runtime.call import Call
 from kvnode.runtime.next_iteration import NextIteration
+from kvnode.runtime.request_context import time_to_serve
+from kvnode.types import Seconds
 
 SMALL_REQUEST_PARTS_MAX: Final = 1_024
 """A keyspace's request with more parts is large. A transaction without nesting has fewer by default."""
 SMALL_REQUEST_FIELDS_MAX: Final = 32
 """A batch or a transaction with more top-level fields is large. Each operation or comparison is one field."""
 WEIGHT_MAX: Final = 512
-"""The weight of the started requests after which further ones wait for the next iteration."""
+"""The weight of the recently started requests at which further ones wait."""
+WEIGHT_PER_ITERATION: Final = 64
+"""Each iteration deducts this from that weight, as in a leaky bucket.
+
+A heartbeat or a commit takes several iterations, which must not each contain a large request. An iteration
+without work takes only microseconds.
+"""
+WINDOW_OPERATIONS: Final = 2_000
+"""The operations of running large batches at which further requests wait.
+
+More would add little throughput, but their results could arrive together and delay the heartbeats.
+"""
+PROBE_INTERVAL: Final[Seconds] = 0.025
+PUNCTUAL_PROBES: Final = 10
+"""The loop is responsive after this many consecutive timers that were late by less than their interval."""
+WINDOW_CLOSED_MAX: Final[Seconds] = 2.0
+"""Even on a busy loop, the running batches stop counting if no request has started for this long."""
 WAITING_SIZE_BYTES_MAX = 64 * 1024 * 1024
-"""Above this total, only a sender without a waiting request may add one."""
+"""Above this total, a sender may add only its first request, or one that fits its reserve (invariant 21)."""
 COUNTED_SIZE_BYTES_MIN: Final = 512 * 1024
-"""A request counts as at least this size per `WEIGHT_MAX`, which bounds the length of the queue."""
+"""A request of `WEIGHT_MAX` or more counts as at least this size, which bounds the length of the queue."""
 
 
 def may_be_large(method: Method, size_bytes: int) -> bool:
@@ -45,7 +64,7 @@ def weight_of(method: Method, message: bytes) -> int:
     reader = Reader(message, SMALL_REQUEST_PARTS_MAX)
     if method.has_operations:
         fields = reader.count_fields()
-        return fields if fields > SMALL_REQUEST_FIELDS_MAX else 0
+        return min(fields, limits.BATCH_OPERATIONS_MAX) if fields > SMALL_REQUEST_FIELDS_MAX else 0
     parts = reader.measure(keyspaces_pb2.KeyspaceRequest.DESCRIPTOR)
     return WEIGHT_MAX if parts > SMALL_REQUEST_PARTS_MAX else 0
 
@@ -54,6 +73,8 @@ class _Waiting(NamedTuple):
     call: Call
     weight: int
     size_bytes: int
+    arrived: Seconds
+    expires: Seconds
     start: Callable[[], None]
 
 
@@ -64,48 +85,115 @@ class LargeRequests:
         self._loop = loop
         self._by_sender: dict[str, deque[_Waiting]] = {}
         self._size_bytes = 0
+        self._size_bytes_by_sender: dict[str, int] = {}
         self._next_turn = NextIteration(loop, self._start_next)
         self._started_weight = 0
-        self.is_turn = False
-        """True if the request that is being started is large, and so has had its turn here."""
+        self._batches: dict[Call, int] = {}
+        """The weights of the running batches that count against the window."""
+        self._last_turn: Seconds = 0.0
+        self._is_probing = False
+        self.turn_weight = 0
+        """The weight of the request that is being started. It is 0 unless that has had its turn here."""
+        self.turn_arrived: Seconds = 0.0
+        """The time at which that request arrived."""
 
     def may_start(self, weight: int) -> bool:
         """Return True if a request is small, or gets a turn in this iteration."""
-        self.is_turn = False
+        self.turn_weight = 0
         if not weight:
             return True
-        if self._started_weight >= WEIGHT_MAX:
+        if self._by_sender or not self._has_room():
             return False
-        self._begin_turn(weight)
+        self._begin_turn(weight, self._loop.time())
         return True
 
     def add(self, sender: str, call: Call, weight: int, size_bytes: int, start: Callable[[], None]) -> bool:
         """Queue a request that may not start. Return False if there is no room for it."""
-        size_bytes = max(size_bytes, COUNTED_SIZE_BYTES_MIN * weight // WEIGHT_MAX)
-        if sender in self._by_sender and self._size_bytes + size_bytes > WAITING_SIZE_BYTES_MAX:
+        size_bytes = max(size_bytes, COUNTED_SIZE_BYTES_MIN * min(weight, WEIGHT_MAX) // WEIGHT_MAX)
+        held = self._size_bytes_by_sender.get(sender, 0)
+        total = self._size_bytes + size_bytes
+        limit = WAITING_SIZE_BYTES_MAX
+        if held and total > limit and not limits.fits_reserve(held + size_bytes, total, limit):
             return False
-        self._size_bytes += size_bytes
-        self._by_sender.setdefault(sender, deque()).append(_Waiting(call, weight, size_bytes, start))
+        self._size_bytes = total
+        self._size_bytes_by_sender[sender] = held + size_bytes
+        now = self._loop.time()
+        remaining = limits.REQUEST_TIMEOUT_S_DEFAULT if call.deadline is None else call.deadline - now
+        expires = now + min(time_to_serve(remaining), limits.REQUEST_WAIT_S_MAX)
+        waiting = _Waiting(call, weight, size_bytes, now, expires, start)
+        self._by_sender.setdefault(sender, deque()).append(waiting)
+        self._next_turn.schedule()
         return True
 
-    def _begin_turn(self, weight: int) -> None:
-        self.is_turn = True
+    def on_batch_started(self, call: Call) -> None:
+        """Count the batch that has the current turn against the window."""
+        self._batches[call] = self.turn_weight
+
+    def on_batch_ended(self, call: Call) -> None:
+        """Stop counting the batch, if it still counts."""
+        if self._batches.pop(call, 0) and self._by_sender:
+            self._next_turn.schedule()
+
+    def _has_room(self) -> bool:
+        return self._started_weight < WEIGHT_MAX and sum(self._batches.values()) < WINDOW_OPERATIONS
+
+    def _begin_turn(self, weight: int, arrived: Seconds) -> None:
+        self.turn_weight = weight
+        self.turn_arrived = arrived
         self._started_weight += weight
+        self._last_turn = self._loop.time()
         self._next_turn.schedule()
 
     def _start_next(self) -> None:
-        self._started_weight = 0
-        while self._by_sender and self._started_weight < WEIGHT_MAX:
+        self._started_weight = max(0, self._started_weight - WEIGHT_PER_ITERATION)
+        if self._started_weight:
+            self._next_turn.schedule()
+        while self._by_sender and self._has_room():
             sender = next(iter(self._by_sender))
             queue = self._by_sender.pop(sender)
-            call, weight, size_bytes, start = queue.popleft()
-            self._size_bytes -= size_bytes
-            if queue:
-                self._by_sender[sender] = queue
-            if call.is_done:
+            self._by_sender[sender] = queue
+            waiting = queue.popleft()
+            self._on_removed(sender, waiting)
+            if waiting.call.is_done:
                 continue
-            self._begin_turn(weight)
+            self._begin_turn(waiting.weight, waiting.arrived)
             try:
-                start()
+                waiting.start()
             except Exception as error:
-                call.fail(error if isinstance(error, KvnodeError) else unexpected(error))
+                waiting.call.fail(error if isinstance(error, KvnodeError) else unexpected(error))
+        if self._by_sender and not self._is_probing:
+            self._probe(self._loop.time(), 0)
+
+    def _on_removed(self, sender: str, waiting: _Waiting) -> None:
+        self._size_bytes -= waiting.size_bytes
+        self._size_bytes_by_sender[sender] -= waiting.size_bytes
+        if not self._by_sender[sender]:
+            del self._by_sender[sender]
+            del self._size_bytes_by_sender[sender]
+
+    def _probe(self, due: Seconds, punctual: int) -> None:
+        """Expire waiting requests, and stop counting the running batches if they do not keep the loop busy.
+
+        Such batches wait for a lock, a leader or a disk, and must not hold up other requests.
+        """
+        now = self._loop.time()
+        self._expire(now)
+        punctual = punctual + 1 if now - due < PROBE_INTERVAL else 0
+        if punctual > PUNCTUAL_PROBES or now > self._last_turn + WINDOW_CLOSED_MAX:
+            punctual = 0
+            self._batches.clear()
+            self._next_turn.schedule()
+        self._is_probing = len(self._by_sender) > 0
+        if self._is_probing:
+            self._loop.call_later(PROBE_INTERVAL, self._probe, now + PROBE_INTERVAL, punctual)
+
+    def _expire(self, now: Seconds) -> None:
+        for sender, queue in list(self._by_sender.items()):
+            for _ in range(len(queue)):
+                waiting = queue.popleft()
+                if now < waiting.expires and not waiting.call.is_done:
+                    queue.append(waiting)
+                else:
+                    self._on_removed(sender, waiting)
+                    message = "the deadline expired behind other large requests; nothing was stored"
+                    waiting.call.fail(DeadlineExpired(message))

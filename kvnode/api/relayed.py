@@ -60,7 +60,8 @@ class RelayedMethods:
 
     def _on_turn(self, method: methods.Method, call: RelayedCall, message: bytes) -> None:
         call.check_access_rules()
-        self._serve(method, call, message)
+        if self._kv.admit_again(method, call, ""):
+            self._serve(method, call, message)
 
     def _serve(self, method: methods.Method, call: RelayedCall, message: bytes) -> None:
         request = method.parse(message)

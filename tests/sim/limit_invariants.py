@@ -169,6 +169,7 @@ def request_state(node: Node) -> dict[str, int]:
         "prepares that have or await room": sum(
             queue.prepares.granted + len(queue.prepares.waiting) for queue in services.locks.queues.values()
         ),
+        "running large batches": len(node.kv.large_requests._batches),
         "admitted requests": admission.in_flight,
         "parked requests": admission.parked,
         "parked operations": admission._waiting,

@@ -75,7 +75,9 @@ class KvGuard:
         try:
             # The rules may have changed while the request was waiting.
             caller = self._authorizer.authenticate(call.connection, call.metadata, call.peer)
-            self._start(caller, "" if caller is ANONYMOUS else caller.user, call, message)
+            user = "" if caller is ANONYMOUS else caller.user
+            if self._service.admit_again(self._method, call, user):
+                self._start(caller, user, call, message)
         except KvnodeError as error:
             call.fail(self._authorizer.audit_denial(error, call.peer))
 

@@ -255,3 +255,19 @@ async def test_native_requests_with_many_operations_take_turns(
     assert len(started) <= 2 * per_iteration
     await cluster.until(lambda: len(started) == 41)
     assert started.index("other") == per_iteration + 1
+
+
+@on_simulated_cluster()
+async def test_blocked_batches_fill_the_window_only_briefly(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    name = cluster.leader().name
+    cluster.cut_off(name)
+    batch = kv_pb2.BatchRequest(operations=[{"get": {"key": b"k"}}] * 1_000)
+    calls = asyncio.gather(*(cluster.stub(name).Batch(batch, timeout=20) for _ in range(4)))
+    for running in (2, 4):
+        await asyncio.sleep(0.2)
+        assert cluster.node(name).kv.in_flight == running
+    cluster.network.heal()
+    await calls
+    assert not cluster.node(name).kv.large_requests._batches
