@@ -227,7 +227,6 @@ class _Step(_ShardRequest):
         assert self._steps is not None
         if isinstance(result, Locked):  # With its claim, the prepare would repeat without waiting.
             self.services.locks.claims.release(replica, self._txn)
-            self._release_room()
         try:
             step = self._steps.send(result)
         except StopIteration as end:
@@ -263,6 +262,7 @@ class _Step(_ShardRequest):
             self.services.locks.claims.queue_of(replica).on_release_proposed(self._txn, resolve)
 
     def _claim(self, replica: Replica, wanted: Locks) -> None:
+        self._release_room()  # A prepare starts again after a conflict, or to confirm a keyspace's refusal.
         locks = self.services.locks
         txn = self._txn
         claims = locks.claims

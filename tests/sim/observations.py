@@ -26,6 +26,7 @@ from .world import World
 
 def _hooked_objects(node: Node) -> Iterator[object]:
     yield node.core.wal
+    yield node.serving.local.read_indexes
     yield node.serving.two_phase.pushes.leaders
     for replica in node.replicas.values():
         yield from (replica, replica.raft, replica.proposals, replica.lease_clock)

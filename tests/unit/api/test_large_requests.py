@@ -15,7 +15,7 @@ from kvnode.runtime.call import Call
 
 
 class SteppedLoop:
-    """A loop whose iterations are so long that every timer is due in the next one."""
+    """A loop that runs every timer in its next iteration, whatever its `delay` in seconds."""
 
     def __init__(self) -> None:
         self.now = 0.0
