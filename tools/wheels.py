@@ -78,7 +78,7 @@ def compiled_wheel(name: str, python: str = sys.executable) -> Path:
     """Return the manylinux wheel of `name` for the minor version of the interpreter `python`."""
 
     def build(target: Path) -> None:
-        print(f"Compiling {name}. This takes up to five minutes on two cores.", file=sys.stderr, flush=True)
+        print(f"Compiling {name}. This takes up to 15 minutes on two cores.", file=sys.stderr, flush=True)
         # mypyc generates different code when it sees the types of installed packages, so the builder has
         # none of the runtime dependencies.
         with temporary_environment(

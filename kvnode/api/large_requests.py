@@ -41,11 +41,13 @@ WINDOW_OPERATIONS: Final = 2_000
 
 More would add little throughput, but their results could arrive together and delay the heartbeats.
 """
+RESERVES_MAX: Final = 4
+"""While the window is full, this many senders may each run one batch of up to `WEIGHT_MAX` (invariant 21)."""
 PROBE_INTERVAL: Final[Seconds] = 0.025
 PUNCTUAL_PROBES: Final = 10
 """The loop is responsive after this many consecutive timers that were late by less than their interval."""
 WINDOW_CLOSED_MAX: Final[Seconds] = 2.0
-"""Even on a busy loop, the running batches stop counting if no request has started for this long."""
+"""Even on a busy loop, the running batches stop counting if the window has stayed full for this long."""
 WAITING_SIZE_BYTES_MAX = 64 * 1024 * 1024
 """Above this total, a sender may add only its first request, or one that fits its reserve (invariant 21)."""
 COUNTED_SIZE_BYTES_MIN: Final = 512 * 1024
@@ -90,7 +92,11 @@ class LargeRequests:
         self._started_weight = 0
         self._batches: dict[Call, int] = {}
         """The weights of the running batches that count against the window."""
-        self._last_turn: Seconds = 0.0
+        self._reserves: dict[Call, str] = {}
+        """The senders of the running batches that started while the window was full."""
+        self._turn_reserve: str | None = None
+        """The sender of the request that is being started, if the window is full."""
+        self._last_open: Seconds = 0.0
         self._is_probing = False
         self.turn_weight = 0
         """The weight of the request that is being started. It is 0 unless that has had its turn here."""
@@ -102,9 +108,9 @@ class LargeRequests:
         self.turn_weight = 0
         if not weight:
             return True
-        if self._by_sender or not self._has_room():
+        if self._by_sender or self._started_weight >= WEIGHT_MAX or self._is_window_full():
             return False
-        self._begin_turn(weight, self._loop.time())
+        self._begin_turn(weight, self._loop.time(), None)
         return True
 
     def add(self, sender: str, call: Call, weight: int, size_bytes: int, start: Callable[[], None]) -> bool:
@@ -126,37 +132,54 @@ class LargeRequests:
         return True
 
     def on_batch_started(self, call: Call) -> None:
-        """Count the batch that has the current turn against the window."""
-        self._batches[call] = self.turn_weight
+        """Count the batch that has the current turn against the window, or as its sender's reserve."""
+        if self._turn_reserve is None:
+            self._batches[call] = self.turn_weight
+        else:
+            self._reserves[call] = self._turn_reserve
 
     def on_batch_ended(self, call: Call) -> None:
         """Stop counting the batch, if it still counts."""
-        if self._batches.pop(call, 0) and self._by_sender:
+        was_counted = self._batches.pop(call, 0) > 0 or self._reserves.pop(call, None) is not None
+        if was_counted and self._by_sender:
             self._next_turn.schedule()
 
-    def _has_room(self) -> bool:
-        return self._started_weight < WEIGHT_MAX and sum(self._batches.values()) < WINDOW_OPERATIONS
+    def _is_window_full(self) -> bool:
+        return sum(self._batches.values()) >= WINDOW_OPERATIONS
 
-    def _begin_turn(self, weight: int, arrived: Seconds) -> None:
+    def _next_with_reserve(self) -> str | None:
+        """Return the first sender whose next request may start although the window is full."""
+        if len(self._reserves) < RESERVES_MAX:
+            for sender, queue in self._by_sender.items():
+                if queue[0].weight <= WEIGHT_MAX and sender not in self._reserves.values():
+                    return sender
+        return None
+
+    def _begin_turn(self, weight: int, arrived: Seconds, reserve: str | None) -> None:
         self.turn_weight = weight
         self.turn_arrived = arrived
         self._started_weight += weight
-        self._last_turn = self._loop.time()
+        self._turn_reserve = reserve
+        if reserve is None:
+            self._last_open = self._loop.time()
         self._next_turn.schedule()
 
     def _start_next(self) -> None:
         self._started_weight = max(0, self._started_weight - WEIGHT_PER_ITERATION)
         if self._started_weight:
             self._next_turn.schedule()
-        while self._by_sender and self._has_room():
-            sender = next(iter(self._by_sender))
+        while self._by_sender and self._started_weight < WEIGHT_MAX:
+            is_full = self._is_window_full()
+            sender = self._next_with_reserve() if is_full else next(iter(self._by_sender))
+            if sender is None:
+                break
             queue = self._by_sender.pop(sender)
             self._by_sender[sender] = queue
             waiting = queue.popleft()
             self._on_removed(sender, waiting)
             if waiting.call.is_done:
                 continue
-            self._begin_turn(waiting.weight, waiting.arrived)
+            self._begin_turn(waiting.weight, waiting.arrived, sender if is_full else None)
             try:
                 waiting.start()
             except Exception as error:
@@ -179,9 +202,10 @@ class LargeRequests:
         now = self._loop.time()
         self._expire(now)
         punctual = punctual + 1 if now - due < PROBE_INTERVAL else 0
-        if punctual > PUNCTUAL_PROBES or now > self._last_turn + WINDOW_CLOSED_MAX:
+        if punctual > PUNCTUAL_PROBES or now > self._last_open + WINDOW_CLOSED_MAX:
             punctual = 0
             self._batches.clear()
+            self._reserves.clear()
             self._next_turn.schedule()
         self._is_probing = len(self._by_sender) > 0
         if self._is_probing:

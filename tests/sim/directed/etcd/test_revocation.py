@@ -13,7 +13,7 @@ from kvapi.v1 import etcd_pb2 as pb
 from kvapi.v1.access_pb2 import AccessRules, ChangeAccessRequest
 from kvapi.v1.members_pb2 import ClusterMap
 from kvclient import AsyncClient
-from kvnode.etcd import gateway, gateway_json
+from kvnode.etcd import gateway, gateway_json, locks
 from kvnode.security import rbac
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.etcd.caller import PREFIX, Caller, EtcdError, create
@@ -148,3 +148,25 @@ async def test_denied_call_without_a_lease_leaves_none(
     with pytest.raises(EtcdError, match="permission denied"):
         await user.call(method, name=b"other")
     assert not (await admin.call("LeaseLeases")).leases
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster(nodes=1)
+async def test_denied_call_reports_a_lease_that_it_cannot_revoke(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Invariant 12: the call has had an effect, so its error must not be definite."""
+    admin = await create(cluster)
+    user = Caller(cluster)
+    set_permissions(user, write=[PREFIX + b"own/"])
+    undo_grant = locks._undo_grant
+
+    async def lose_permissions_and_undo(*arguments: Any) -> None:
+        set_permissions(user, read=[PREFIX])
+        await undo_grant(*arguments)
+
+    monkeypatch.setattr(locks, "_undo_grant", lose_permissions_and_undo)
+    with pytest.raises(EtcdError, match="request timed out") as raised:
+        await user.call("Lock", name=b"other")
+    assert "may remain for 60 s" in str(raised.value.__cause__)
+    assert len((await admin.call("LeaseLeases")).leases) == 1

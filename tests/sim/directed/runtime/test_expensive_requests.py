@@ -23,6 +23,7 @@ from kvnode.runtime.call import Call
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.decisions import withhold_decisions
 from tests.sim.directed.etcd.caller import ALL, PREFIX, Caller, EtcdError, create, shard_in
+from tests.sim.directed.steps import outcome
 from tests.sim.workloads.txn import spread
 from tests.support.keyspaces import put_op, range_op
 
@@ -271,3 +272,71 @@ async def test_blocked_batches_fill_the_window_only_briefly(
     cluster.network.heal()
     await calls
     assert not cluster.node(name).kv.large_requests._batches
+
+
+class Batches:
+    """Passes batches through a queue of large requests, and records their senders as they start."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._queue = cluster.node("n1").kv.large_requests
+        self.started: list[str] = []
+
+    def send(self, sender: str, count: int, operations: int, duration: float) -> None:
+        def start(call: Call) -> None:
+            self.started.append(sender)
+            self._queue.on_batch_started(call)
+            self._loop.call_later(duration, self._queue.on_batch_ended, call)
+
+        for _ in range(count):
+            call = Call(headers_of(()), sender, None)
+            assert self._queue.add(sender, call, operations, 1, partial(start, call))
+
+
+@on_simulated_cluster(nodes=1)
+async def test_blocked_batches_leave_a_reserve_for_another_sender(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """Invariant 21: without a reserve, the other sender started seven batches per second."""
+    batches = Batches(cluster)
+    batches.send("blocked", count=4, operations=1_000, duration=1)
+    batches.send("other", count=50, operations=40, duration=0.002)
+    await asyncio.sleep(0.2)
+    assert (batches.started.count("blocked"), batches.started.count("other")) == (2, 50)
+
+
+@pytest.mark.parametrize(("senders", "reserves"), [(1, 1), (10, 4)])
+@on_simulated_cluster(nodes=1)
+async def test_reserves_for_batches_are_bounded(
+    cluster: SimulatedCluster, kv: AsyncClient, senders: int, reserves: int
+) -> None:
+    batches = Batches(cluster)
+    for sender in range(senders):
+        batches.send(str(sender), count=10 // senders, operations=500, duration=1)
+    await asyncio.sleep(0.2)
+    assert len(batches.started) == 4 + reserves
+
+
+@on_simulated_cluster(nodes=1)
+async def test_reserves_do_not_starve_the_largest_batches(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    batches = Batches(cluster)
+    for sender in range(6):
+        batches.send(str(sender), count=20, operations=500, duration=0.02 + sender / 1_000)
+    batches.send("largest", count=3, operations=1_000, duration=0.02)
+    await asyncio.sleep(0.15)
+    assert batches.started.count("largest") == 3
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster(nodes=1)
+async def test_batch_is_refused_if_the_node_is_overloaded_at_its_turn(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Batches(cluster).send("blocked", count=2, operations=1_000, duration=0.2)
+    batch = kv_pb2.BatchRequest(operations=[{"put": {"key": b"k"}}] * 1_000)
+    call = asyncio.ensure_future(outcome(cluster.stub("n1").Batch(batch, timeout=5)))
+    await asyncio.sleep(0.1)
+    with monkeypatch.context() as patch:
+        patch.setattr(type(cluster.node("n1").kv.admission), "should_reject", lambda *_, **__: True)
+        assert await call == "OVERLOADED"
+    assert await kv.get("k") is None
