@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from kvapi.v1 import keyspaces_pb2
-from kvnode import limits
+from kvnode import is_compiled, limits
 from kvnode.api.methods import KEYSPACES_SERVICE, Method
 from kvnode.codec.protobuf import Reader
 from kvnode.errors import DeadlineExpired, KvnodeError
@@ -41,7 +41,9 @@ WINDOW_OPERATIONS: Final = 2_000
 
 More would add little throughput, but their results could arrive together and delay the heartbeats.
 """
-RESERVES_MAX: Final = 4
+WINDOW_OPERATIONS_INTERPRETED = 1_000
+"""The window of the pure Python build, whose operations take longer."""
+RESERVES_MAX: Final = 2
 """While the window is full, this many senders may each run one batch of up to `WEIGHT_MAX` (invariant 21)."""
 PROBE_INTERVAL: Final[Seconds] = 0.025
 PUNCTUAL_PROBES: Final = 10
@@ -90,6 +92,7 @@ class LargeRequests:
         self._size_bytes_by_sender: dict[str, int] = {}
         self._next_turn = NextIteration(loop, self._start_next)
         self._started_weight = 0
+        self._window = WINDOW_OPERATIONS if is_compiled() else WINDOW_OPERATIONS_INTERPRETED
         self._batches: dict[Call, int] = {}
         """The weights of the running batches that count against the window."""
         self._reserves: dict[Call, str] = {}
@@ -145,7 +148,7 @@ class LargeRequests:
             self._next_turn.schedule()
 
     def _is_window_full(self) -> bool:
-        return sum(self._batches.values()) >= WINDOW_OPERATIONS
+        return sum(self._batches.values()) >= self._window
 
     def _next_with_reserve(self) -> str | None:
         """Return the first sender whose next request may start although the window is full."""

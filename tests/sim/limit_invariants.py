@@ -170,6 +170,7 @@ def request_state(node: Node) -> dict[str, int]:
             queue.prepares.granted + len(queue.prepares.waiting) for queue in services.locks.queues.values()
         ),
         "running large batches": len(node.kv.large_requests._batches),
+        "reserves of large batches": len(node.kv.large_requests._reserves),
         "admitted requests": admission.in_flight,
         "parked requests": admission.parked,
         "parked operations": admission._waiting,

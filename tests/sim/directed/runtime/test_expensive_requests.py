@@ -12,7 +12,7 @@ import pytest
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, Put
 from kvcommon.hashing import shard_of
-from kvnode import limits, rules
+from kvnode import is_compiled, limits, rules
 from kvnode.api import large_requests
 from kvnode.api.methods import METHODS
 from kvnode.codec.messages import KeyspaceChanges, KeyspaceRequest
@@ -305,7 +305,7 @@ async def test_blocked_batches_leave_a_reserve_for_another_sender(
     assert (batches.started.count("blocked"), batches.started.count("other")) == (2, 50)
 
 
-@pytest.mark.parametrize(("senders", "reserves"), [(1, 1), (10, 4)])
+@pytest.mark.parametrize(("senders", "reserves"), [(1, 1), (10, 2)])
 @on_simulated_cluster(nodes=1)
 async def test_reserves_for_batches_are_bounded(
     cluster: SimulatedCluster, kv: AsyncClient, senders: int, reserves: int
@@ -340,3 +340,15 @@ async def test_batch_is_refused_if_the_node_is_overloaded_at_its_turn(
         patch.setattr(type(cluster.node("n1").kv.admission), "should_reject", lambda *_, **__: True)
         assert await call == "OVERLOADED"
     assert await kv.get("k") is None
+
+
+@on_simulated_cluster(nodes=1)
+async def test_only_the_pure_build_uses_the_smaller_window(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(large_requests, "WINDOW_OPERATIONS_INTERPRETED", 1_000)
+    cluster.node("n1").kv.large_requests = large_requests.LargeRequests(asyncio.get_running_loop())
+    batches = Batches(cluster)
+    batches.send("flood", count=3, operations=1_000, duration=1)
+    await asyncio.sleep(0.2)
+    assert len(batches.started) == (2 if is_compiled() else 1)
