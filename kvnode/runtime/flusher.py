@@ -166,6 +166,9 @@ class Flusher(Subsystem):
         if age >= SHORT_INTERVAL and (self._log.needs_truncation or self._space.is_log_pinned):
             return True
         old = age >= (min(self.interval, SHORT_INTERVAL) if self._space.is_full else self.interval)
+        # The node's own records fill the WAL even if it is idle or has no replicas.
+        if old and logged_bytes >= self._space.storage.segment_size_bytes:
+            return True
         # Compare indexes, not sizes: transaction votes, outcomes and results reach the memtable only when it
         # is frozen.
         return old and any(r.applied > r.flushed for r in self._replicas.values())
