@@ -120,10 +120,20 @@ def _route(workload: Workload, system: System) -> dict[int, str]:
     return targets
 
 
+def _cache_stores(system: System) -> None:
+    """Read each node's database file, because some machines evict unused pages although memory is free."""
+    for directory in system.data_directories:
+        for path in (*directory.glob("store/data.mdb"), *directory.glob("member/snap/db")):
+            with path.open("rb") as file:
+                while file.read(1 << 20):
+                    pass
+
+
 def _measure_round(system: System, options: Sequence[Any], seconds: float, seed: int) -> dict[str, Any]:
     pids = system.pids
     if len(pids) < len(system.addresses):
         raise Failed(f"a node of {system.name} has exited")
+    _cache_stores(system)
     cpu_before_s = sum(map(process_cpu_s, pids))
     report = replay(options, seconds, seed)
     cpu_s = sum(map(process_cpu_s, pids)) - cpu_before_s

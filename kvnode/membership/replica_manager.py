@@ -293,4 +293,6 @@ class ReplicaManager(Subsystem):
                     continue
                 for held in response.held:
                     pending.on_peer_holds(peer, Origin(held.node, held.incarnation), held.held)
+            if not replica.installing:  # Its entries must not pin the WAL during a long handoff.
+                self.driver.rewrite_entries(replica)
             await asyncio.sleep(HANDOFF_RETRY_INTERVAL)

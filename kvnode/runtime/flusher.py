@@ -171,7 +171,7 @@ class Flusher(Subsystem):
             return True
         # Compare indexes, not sizes: transaction votes, outcomes and results reach the memtable only when it
         # is frozen.
-        return old and any(r.applied > r.flushed for r in self._replicas.values())
+        return old and any(r.applied > r.flushed or r.has_obsolete_rows for r in self._replicas.values())
 
     @property
     def _is_urgent(self) -> bool:
@@ -301,13 +301,16 @@ class Flusher(Subsystem):
     def _unpin_log(self) -> None:
         """Rewrite the entries of stalled shards, so that the next flush can truncate the WAL (invariant 31).
 
-        A shard without a majority would otherwise make the WAL grow by all that the other shards write.
+        A shard that is corrupt or has no majority would otherwise make the WAL grow by all other writes.
         """
         pinning = [self._replicas[shard] for shard in self._log.pinned_by if shard in self._replicas]
         # Skip a replica that is installing a snapshot. Rewriting its entries after the snapshot marker would
         # revive the log that the snapshot has replaced.
         stalled = [
-            replica for replica in pinning if replica.applied == replica.flushed and not replica.installing
+            replica
+            for replica in pinning
+            if (replica.applied == replica.flushed or replica.machine.rows.corruption is not None)
+            and not replica.installing
         ]
         size_bytes = sum(replica.raft.log.size_bytes_after(replica.flushed) for replica in stalled)
         room_bytes = 0

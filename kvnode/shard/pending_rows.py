@@ -24,6 +24,11 @@ class PendingWriteRows:
         """The sequence of each origin's last stored write."""
         self._in_flush_up_to: dict[Origin, int] = {}
 
+    @property
+    def count(self) -> int:
+        """The number of rows in the store."""
+        return len(self._stored)
+
     def due(self, writes: Iterable[Write]) -> list[tuple[bytes, bytes | None]]:
         """Return the changes for a flush: a row for each write not yet stored, and None for each obsolete
         row.

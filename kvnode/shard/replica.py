@@ -498,6 +498,11 @@ class Replica:
         self._mark = mark
         self._marked_up_to = self.raft.log.last_index
 
+    @property
+    def has_obsolete_rows(self) -> bool:
+        """True if the store has more eventual writes than are still pending, as it may after a snapshot."""
+        return self._pending_rows.count > self.pending_writes.size
+
     def local_rows(self) -> list[tuple[bytes, bytes | None]]:
         """Return the changes to the rows of pending eventual writes for the next flush."""
         return self._pending_rows.due(self.pending_writes.writes())

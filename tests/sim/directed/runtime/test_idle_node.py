@@ -1,28 +1,51 @@
-"""Tests that the WAL stays bounded on a node that applies no entries."""
+"""Tests that a node releases disk space although a replica applies no entries (invariant 31)."""
 
 from __future__ import annotations
 
 import asyncio
 
+from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient
+from kvnode.node import Node
 from kvnode.runtime.wal_replay import ALIVE_RECORD
+from kvnode.shard.pending_rows import LOCAL
 from kvnode.storage.records import NodeRecord
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
-from tests.sim.machine import EPOCH_MS
+from tests.sim.directed.steps import outcome
+from tests.sim.machine import EPOCH_MS, LOCAL_END
+
+EVENTUAL_PUT = kv_pb2.PutRequest(key=b"e", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
+
+
+async def fill_segments(node: Node) -> None:
+    """Write the records with which a node notes that it is alive. Padding stands in for days of them."""
+    while node.core.wal.size_bytes < 3 * node.config.storage.segment_size_bytes:
+        node.storage.driver.write_node_record(NodeRecord(ALIVE_RECORD, b"%04000d" % EPOCH_MS))
+        await asyncio.sleep(0.001)
+
+
+async def check_truncation_keeps_the_log(cluster: SimulatedCluster, name: str, last_index: int) -> None:
+    node = cluster.node(name)
+    await fill_segments(node)
+    await node.storage.flusher.flush()
+    assert node.core.wal.pinned_by == [0]
+    await asyncio.sleep(10)
+    await node.storage.flusher.flush()
+    assert node.core.wal.size_bytes <= cluster.config.storage.segment_size_bytes
+    cluster.nodes[name].lose_power()
+    cluster.nodes[name].start()
+    assert cluster.node(name).replicas[0].raft.log.last_index == last_index
 
 
 @on_simulated_cluster(nodes=1)
 async def test_own_records_are_truncated_without_applied_entries(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """An idle or drained node keeps recording that it is alive. Padding stands in for weeks of that."""
     node = cluster.node("n1")
     storage = cluster.config.storage
     await node.storage.flusher.flush()
     applied = node.replicas[0].applied
-    while node.core.wal.size_bytes < 3 * storage.segment_size_bytes:
-        node.storage.driver.write_node_record(NodeRecord(ALIVE_RECORD, b"%04000d" % EPOCH_MS))
-        await asyncio.sleep(0.001)
+    await fill_segments(node)
     await asyncio.sleep(storage.flush_interval_s + 1)
     assert node.replicas[0].applied == applied
     assert node.core.wal.size_bytes <= storage.segment_size_bytes
@@ -30,3 +53,58 @@ async def test_own_records_are_truncated_without_applied_entries(
     flushes = node.storage.flusher.durations.count
     await asyncio.sleep(2 * storage.flush_interval_s)
     assert node.storage.flusher.durations.count == flushes
+
+
+@on_simulated_cluster()
+async def test_corrupt_replica_does_not_pin_the_wal(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """The replica has applied an entry that it cannot flush until it is repaired."""
+    node = cluster.node("n2")
+    replica = node.replicas[0]
+    await node.peers.scrubber.stop()
+    await kv.put("b", "1")
+    await asyncio.sleep(0.5)
+    await node.storage.flusher.flush()
+    cluster.nodes["n2"].store.corrupt(0, b"db")
+    await kv.put("a", "1")
+    await kv.increment("b")
+    await cluster.until(lambda: replica.machine.rows.corruption)
+    cluster.cut_off("n2")
+    assert replica.applied > replica.flushed
+    await check_truncation_keeps_the_log(cluster, "n2", replica.raft.log.last_index)
+
+
+@on_simulated_cluster()
+async def test_removed_replica_does_not_pin_the_wal_during_its_handoff(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    node = cluster.node("n1")
+    replica = node.replicas[0]
+    cluster.cut_off("n1")
+    await cluster.stub("n1").Put(EVENTUAL_PUT, timeout=1)
+    await outcome(cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"uncommitted"), timeout=3))
+    node.membership.replica_manager.remove_replica(0)
+    await check_truncation_keeps_the_log(cluster, "n1", replica.raft.log.last_index)
+    assert cluster.node("n1").replicas[0].pending_writes.size == 1
+
+
+@on_simulated_cluster()
+async def test_pending_rows_are_deleted_after_a_snapshot_has_sequenced_them(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    node = cluster.node("n3")
+    replica = node.replicas[0]
+    replica.awaits_repair = True  # The replica must not apply the entry that sequences its write.
+    await cluster.stub("n3").Put(EVENTUAL_PUT, timeout=1)
+    await asyncio.sleep(0.5)
+    cluster.cut_off("n3")
+    await node.storage.flusher.flush()
+    assert list(node.env.store.scan(0, LOCAL, LOCAL_END))
+    for _ in range(5):
+        await kv.put("k", "v")
+    await asyncio.sleep(5)
+    await cluster.node("n1").storage.flusher.flush()
+    cluster.network.heal()
+    await cluster.until(lambda: node.peers.snapshots.installed)
+    replica.awaits_repair = False
+    await asyncio.sleep(cluster.config.storage.flush_interval_s + 1)
+    assert not list(node.env.store.scan(0, LOCAL, LOCAL_END))
