@@ -42,6 +42,9 @@ FULL_RETRY_INTERVAL: Seconds = 1.0
 SHORT_INTERVAL: Seconds = 1.0
 """The flush interval while space is short. Deletes and WAL truncation free nothing until a flush."""
 
+REWRITE_SIZE_BYTES_MAX = 256 * 1024 * 1024
+"""More entries of stalled shards are not rewritten, because they would have to go into one frame."""
+
 PARTS_MAX = 32
 """The approximate maximum number of transactions into which a flush of full memtables is split."""
 
@@ -318,7 +321,7 @@ class Flusher(Subsystem):
             # A rewrite of more than half a segment must free several times as much as it writes.
             worthwhile_bytes = max(self._space.storage.segment_size_bytes, self._log.size_bytes // 2)
             room_bytes = min(worthwhile_bytes, self._log.room_bytes) // 2
-        self._space.is_log_pinned = bool(stalled) and size_bytes > room_bytes
+        self._space.is_log_pinned = bool(stalled) and size_bytes > min(room_bytes, REWRITE_SIZE_BYTES_MAX)
         if not self._space.is_log_pinned:
             for replica in stalled:
                 replica.raft.save_again(replica.flushed)

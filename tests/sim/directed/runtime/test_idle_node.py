@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient
 from kvnode.node import Node
+from kvnode.runtime import flusher
 from kvnode.runtime.wal_replay import ALIVE_RECORD
 from kvnode.shard.pending_rows import LOCAL
 from kvnode.storage.records import NodeRecord
@@ -108,3 +111,18 @@ async def test_pending_rows_are_deleted_after_a_snapshot_has_sequenced_them(
     replica.awaits_repair = False
     await asyncio.sleep(cluster.config.storage.flush_interval_s + 1)
     assert not list(node.env.store.scan(0, LOCAL, LOCAL_END))
+
+
+@on_simulated_cluster()
+async def test_entries_above_the_limit_are_not_rewritten(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(flusher, "REWRITE_SIZE_BYTES_MAX", 1_000)
+    node = cluster.node("n1")
+    cluster.cut_off("n1")
+    await outcome(cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"k", value=bytes(2_000)), timeout=3))
+    await fill_segments(node)
+    for _ in range(2):
+        await node.storage.flusher.flush()
+        await asyncio.sleep(0.5)
+    assert node.core.wal.pinned_by == [0]
