@@ -15,7 +15,7 @@ from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_of
 from kvnode.protocol.placement.leaders import Rank
 from kvnode.protocol.raft import leader
-from kvnode.routing.router import Router
+from kvnode.routing.router import LEADER_WAIT_MAX, Router
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.timeouts import wait_for_change
@@ -48,8 +48,9 @@ class ShardAdmin:
         self, request: cluster_pb2.TransferLeadershipRequest
     ) -> cluster_pb2.TransferLeadershipResponse:
         """Transfer a shard's leadership, and wait until the new leader is known."""
-        replica = self.replicas.get(request.shard)
         check_shard(request.shard, self.shard_map.shards)
+        await self._wait_for_stable_leader(request.shard)
+        replica = self.replicas.get(request.shard)
         if replica is None or not replica.is_leader:
             known = self.router.leader_of(request.shard)
             if not known:
@@ -95,6 +96,16 @@ class ShardAdmin:
                     shard=request.shard,
                 )
         return cluster_pb2.TransferLeadershipResponse(leader=replica.raft.leader, term=replica.raft.term)
+
+    async def _wait_for_stable_leader(self, shard: Shard) -> None:
+        """Wait a bounded time for an election or another transfer to end, such as one of the balancer."""
+        until = self.loop.time() + LEADER_WAIT_MAX
+        while (replica := self.replicas.get(shard)) is not None and self.loop.time() < until:
+            if replica.raft.leader and replica.raft.transfer is None:
+                return
+            await wait_for_change(
+                self.loop.create_future(), until, [replica.waiters], ShardWaiters.for_leader
+            )
 
     def _target(self, replica: Replica, wanted: str) -> NodeName:
         """Return the member that `wanted` names, or else the best follower. Refuse an avoided node."""
