@@ -197,7 +197,7 @@ class Driver:
         return self._write_record(HardStateRecord(shard, term, vote, 0))
 
     def rewrite_entries(self, replica: Replica) -> None:
-        """Complete `Raft.save_again` for a replica that is being removed, and is no longer drained."""
+        """Complete `Raft.save_again` for a removed replica, whose output the driver no longer collects."""
         for entry in replica.raft.entries_due():
             self._write_record(EntryRecord(replica.shard, entry.index, entry.term, entry.kind, entry.data))
 

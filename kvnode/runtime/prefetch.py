@@ -78,6 +78,7 @@ class Prefetcher:
         self._uncached_share = 0.0
         self._busy: dict[asyncio.Future[None], Seconds] = {}
         """The time at which each job began, oldest first."""
+        self._warming: asyncio.Future[None] | None = None
         self._is_stopped = False
         self._urgent: OrderedDict[Prefetch, None] = OrderedDict()
         self._normal: OrderedDict[Prefetch, None] = OrderedDict()
@@ -104,6 +105,14 @@ class Prefetcher:
                 replica.lookahead = _Lookahead(self, replica, partial(self._driver.wake, replica.shard))
         for prefetch in [each for each in self._running if each.until <= now]:
             prefetch.finish()
+        self._warm_cache()
+
+    def _warm_cache(self) -> None:
+        """Load a page that nobody waits for. Otherwise unused pages would keep the probes on forever."""
+        if self._is_stopped or self._busy or (self._warming is not None and not self._warming.done()):
+            return
+        if pages := self._store.pages_to_warm():
+            self._warming = self._load_pages(pages)
 
     def stop(self) -> None:
         """Ignore the loads that end from now on, because the store is about to be closed."""

@@ -55,6 +55,8 @@ class PageCache:
             self._address = 0
         self._is_resident = portable.residency_test()
         self._sampled_at = 0.0
+        self.sampled_missing: list[Extent] = []
+        """The pages of the last sample that were not cached."""
         self.depth = 0
         self.root = 0
         self.last_page = 0
@@ -85,15 +87,17 @@ class PageCache:
 
         Each call tests other pages.
         """
+        self.sampled_missing = []
         file_bytes = os.fstat(self._descriptor).st_size if self._address else 0
         if file_bytes < file_bytes_min:
             return 0.0
         pages = file_bytes // self.page_bytes
-        missing = 0
         for _ in range(SAMPLED_PAGES):
             self._sampled_at = (self._sampled_at + _GOLDEN_RATIO) % 1.0
-            missing += not self.has(int(self._sampled_at * pages), self.page_bytes)
-        return missing / SAMPLED_PAGES
+            number = int(self._sampled_at * pages)
+            if not self.has(number, self.page_bytes):
+                self.sampled_missing.append((number * self.page_bytes, self.page_bytes))
+        return len(self.sampled_missing) / SAMPLED_PAGES
 
     def has(self, number: int, size_bytes: int) -> bool:
         """Return True if this many bytes are cached, from the start of a page on."""

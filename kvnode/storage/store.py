@@ -123,6 +123,9 @@ class Store(Protocol):
     def uncached_share(self) -> float:
         """Estimate the share of the file that is not in the page cache, from a small sample."""
 
+    def pages_to_warm(self) -> list[Extent]:
+        """Return one uncached page of the last sample, or none if the file does not fit into the memory."""
+
     def missing_pages(self, shard: Shard, rows: bytes | Span, work_max: int) -> tuple[list[Extent], int]:
         """Return the uncached pages that reading a key or a span needs, and the work of that read.
 
@@ -337,6 +340,9 @@ class LmdbStore:
 
     def uncached_share(self) -> float:
         return self._page_cache.sample(COLD_FILE_BYTES_MIN)
+
+    def pages_to_warm(self) -> list[Extent]:
+        return self._page_cache.sampled_missing[:1] if self._read_ahead.is_on else []
 
     def missing_pages(self, shard: Shard, rows: bytes | Span, work_max: int) -> tuple[list[Extent], int]:
         return self._reader.missing_pages(self._page_cache, shard, rows, work_max)

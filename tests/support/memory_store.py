@@ -73,6 +73,9 @@ class MemoryStore:
     def uncached_share(self) -> float:
         return 1.0 if self._uncached else 0.0
 
+    def pages_to_warm(self) -> list[Extent]:
+        return []
+
     def missing_pages(self, shard: Shard, rows: bytes | Span, work_max: int) -> tuple[list[Extent], int]:
         span = rows if isinstance(rows, Span) else Span(rows, rows + b"\0", 1, work_max)
         stored = self._shards.get(shard) or _Rows({})

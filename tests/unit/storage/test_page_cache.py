@@ -178,6 +178,23 @@ def test_sample_tells_a_cached_file_from_an_evicted_one(evicted: Evict, director
     assert store.uncached_share() < 0.1
 
 
+def test_only_a_file_that_fits_into_the_memory_is_warmed(
+    evicted: Evict, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = evicted()
+    assert store.uncached_share() > 0.5
+    assert store.pages_to_warm() == []
+    monkeypatch.setattr(read_ahead, "MEMORY_SHARE", 1)
+    store = evicted()
+    assert store.uncached_share() > 0.5
+    for _ in range(1_000):
+        pages = store.pages_to_warm()
+        store.request(pages)
+        store.load(pages)
+        store.uncached_share()
+    assert store.uncached_share() < 0.1
+
+
 def test_probe_ends_without_an_error_in_pages_of_random_bytes(directory: Path, tmp_path: Path) -> None:
     """Only the probe looks at these pages. LMDB reads nothing but the meta pages, which are intact."""
     intact = (directory / DATA_NAME).read_bytes()

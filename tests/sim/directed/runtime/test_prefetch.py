@@ -249,3 +249,22 @@ async def test_rows_are_probed_only_while_a_noticeable_share_is_uncached(
         monkeypatch.setattr(cluster.nodes["n1"].store, "uncached_share", samples.__next__)
         await asyncio.sleep(5)
         assert (replica.lookahead is not None) == is_probed
+
+
+@on_simulated_cluster()
+async def test_cache_is_warmed_with_one_read_at_a_time(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Reads must not pile up on a disk that hangs."""
+    reads: list[asyncio.Future[None]] = []
+
+    def load_pages(_: object) -> asyncio.Future[None]:
+        reads.append(asyncio.get_running_loop().create_future())
+        return reads[-1]
+
+    monkeypatch.setattr(cluster.node("n1").storage.prefetcher, "_load_pages", load_pages)
+    monkeypatch.setattr(cluster.nodes["n1"].store, "pages_to_warm", lambda: [(0, 4096)])
+    for count in (1, 2):
+        await asyncio.sleep(1)
+        assert len(reads) == count
+        reads[-1].set_result(None)
