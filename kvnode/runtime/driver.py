@@ -512,6 +512,7 @@ class Driver:
         batch = self._blocked
         self._blocked = None
         if batch is not None:
+            batch.drop_removed_entries()
             self._submit(batch)
 
     def run(self, step: Callable[..., None], *arguments: Any) -> None:

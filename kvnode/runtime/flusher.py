@@ -169,8 +169,8 @@ class Flusher(Subsystem):
         if age >= SHORT_INTERVAL and (self._log.needs_truncation or self._space.is_log_pinned):
             return True
         old = age >= (min(self.interval, SHORT_INTERVAL) if self._space.is_full else self.interval)
-        # The node's own records fill the WAL even if it is idle or has no replicas.
-        if old and logged_bytes >= self._space.storage.segment_size_bytes:
+        # The node's own records fill the WAL even if it is idle. A snapshot unpins segments without a flush.
+        if old and (logged_bytes >= self._space.storage.segment_size_bytes or self._log.pinned_by):
             return True
         # Compare indexes, not sizes: transaction votes, outcomes and results reach the memtable only when it
         # is frozen.

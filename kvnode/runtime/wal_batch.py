@@ -10,6 +10,7 @@ from kvapi.v1 import election_pb2
 from kvnode.codec.messages import ShardAppendResult
 from kvnode.protocol.raft.messages import OutgoingResponse
 from kvnode.protocol.waiter import Waiter
+from kvnode.runtime.wal_replay import SNAPSHOT_MARK
 from kvnode.shard.ready import DurablePosition, Reply
 from kvnode.shard.replica import Replica
 from kvnode.storage.memtable import ROW_OVERHEAD_BYTES
@@ -71,6 +72,22 @@ class WalBatch:
                     own = max(own, sequence)
             ends.append((replica.shard, position.index, own))
         return ends
+
+    def drop_removed_entries(self) -> None:
+        """Drop the entries that a later removal marker in this batch discards, as recovery would.
+
+        On a full disk, they would block the marker, and thus the removal that frees space (invariant 31).
+        """
+        removed: set[Shard] = set()
+        kept: list[Record] = []
+        for record in reversed(self.records):
+            if isinstance(record, EntryRecord):
+                if record.kind == SNAPSHOT_MARK and not record.index:
+                    removed.add(record.shard)
+                elif record.kind != SNAPSHOT_MARK and record.shard in removed:
+                    continue
+            kept.append(record)
+        self.records = kept[::-1]
 
     def set_aside(self, later: WalBatch) -> WalBatch:
         """Append the entries and eventual writes to `later`, and return a batch with the remainder.

@@ -32,8 +32,7 @@ async def check_truncation_keeps_the_log(cluster: SimulatedCluster, name: str, l
     await fill_segments(node)
     await node.storage.flusher.flush()
     assert node.core.wal.pinned_by == [0]
-    await asyncio.sleep(10)
-    await node.storage.flusher.flush()
+    await asyncio.sleep(cluster.config.storage.flush_interval_s + 1)
     assert node.core.wal.size_bytes <= cluster.config.storage.segment_size_bytes
     cluster.nodes[name].lose_power()
     cluster.nodes[name].start()
@@ -126,3 +125,27 @@ async def test_entries_above_the_limit_are_not_rewritten(
         await node.storage.flusher.flush()
         await asyncio.sleep(0.5)
     assert node.core.wal.pinned_by == [0]
+
+
+@on_simulated_cluster()
+async def test_rewrite_that_finds_the_disk_full_does_not_block_the_removal(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    node = cluster.node("n1")
+    replica = node.replicas[0]
+    disk = cluster.nodes["n1"].disk
+    cluster.cut_off("n1")
+    await cluster.stub("n1").Put(EVENTUAL_PUT, timeout=1)
+    large_put = kv_pb2.PutRequest(key=b"uncommitted", value=bytes(500_000))
+    await asyncio.gather(*(outcome(cluster.stub("n1").Put(large_put, timeout=1)) for _ in range(6)))
+    node.membership.replica_manager.remove_replica(0)
+    await node.storage.flusher.flush()
+    replica.raft.save_again(replica.flushed)
+    disk.capacity_bytes -= disk.free_bytes()
+    await cluster.until(lambda: node.storage.driver.writing_blocked)
+    cluster.network.heal()
+    await cluster.until(lambda: node.membership.replica_manager.replica_set.stored.get(0) is not replica)
+    cluster.nodes["n1"].lose_power()
+    cluster.nodes["n1"].start()
+    await asyncio.sleep(5)
+    assert await kv.get("e") is not None
