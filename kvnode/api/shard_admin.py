@@ -77,15 +77,20 @@ class ShardAdmin:
                 f"cannot transfer shard {request.shard} to {to}, "
                 f"which is not reachable at {self.addresses.of(to)}; see kvctl health",
             )
-        if to not in replica.raft.progress or not leader.start_transfer(replica.raft, to, now):
+        if not leader.start_transfer(replica.raft, to, now, replica.raft.settings.election_timeout_max):
             raise InvalidRequest(
                 "to",
                 f"cannot transfer shard {request.shard} to {to[:64] or 'another node'} now; "
                 f"its voters are {', '.join(replica.raft.voters)}",
             )
         self.driver.wake(request.shard)
-        until = now + TRANSFER_WAIT_MAX
-        while self.loop.time() < until and not (replica.raft.leader and replica.raft.leader != self.me.node):
+        until = now + replica.raft.settings.election_timeout_max + TRANSFER_WAIT_MAX
+        while not replica.raft.leader or replica.raft.leader == self.me.node:
+            if self.loop.time() >= until:
+                raise NoLeader(
+                    f"shard {request.shard}: {to} has not taken over yet; see kvctl topology",
+                    shard=request.shard,
+                )
             await wait_for_change(
                 self.loop.create_future(), until, [replica.waiters], ShardWaiters.for_leader
             )

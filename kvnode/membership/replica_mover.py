@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import structlog
 
@@ -17,7 +17,7 @@ from kvnode.protocol.raft.reconfiguration import is_reached, next_configuration
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import Subsystem
 from kvnode.shard.replica import Replica
-from kvnode.types import NodeName
+from kvnode.types import NodeName, Seconds, Shard
 
 logger = structlog.get_logger(__name__)
 
@@ -30,6 +30,8 @@ class ReplicaMover(Subsystem):
     replica_set: ReplicaSet
     detector: FailureDetector
     controller: ClusterMapController
+    _transfer_at: dict[Shard, Seconds] = field(default_factory=dict, init=False)
+    """The earliest time of each shard's next transfer. Writes wait during one, so they need a pause."""
 
     def tick(self) -> None:
         """Take the next step of each move. Reports are repeated until the cluster map reflects them."""
@@ -85,9 +87,14 @@ class ReplicaMover(Subsystem):
     def _transfer_leadership(self, replica: Replica) -> None:
         """Transfer leadership to a remaining voter, which must complete a change that removes this node."""
         raft = replica.raft
+        now = self.driver.loop.time()
+        if now < self._transfer_at.get(replica.shard, now):
+            return
         successors = [name for name in raft.configuration.voters if self.detector.healthy(name)]
         successor = leader.most_advanced_follower(raft, successors)
-        if successor is not None and leader.start_transfer(raft, successor, self.driver.loop.time()):
+        within = raft.settings.election_timeout_max  # A busy successor needs two syncs to catch up.
+        if successor is not None and leader.start_transfer(raft, successor, now, within):
+            self._transfer_at[replica.shard] = now + 2 * within
             self.driver.wake(replica.shard)
 
 

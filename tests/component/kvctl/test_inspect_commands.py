@@ -203,6 +203,12 @@ def test_transfer_leader_follows_a_leader_that_has_just_changed(run: Run, cluste
     assert run("transfer-leader", "2", "n1").out.startswith("n1 leads shard 2")
 
 
+def test_transfer_back_to_a_leader_that_was_just_deposed_is_a_change(run: Run, cluster: AdminCluster) -> None:
+    cluster.elect(2, "n2")
+    cast("AdminNode", cluster.nodes["n2"]).successor = "n3"
+    assert run("transfer-leader", "2", "n2").out.startswith("n2 leads shard 2")
+
+
 def test_transfer_leader_gives_up_if_the_nodes_refer_to_each_other(run: Run, cluster: AdminCluster) -> None:
     cluster.elect(2, "n2")
     cast("AdminNode", cluster.nodes["n2"]).successor = "n3"
