@@ -6,7 +6,8 @@ Some state must outlive a removed replica (docs/protocols/members.md):
 - The last log position is also kept, and a replica that returns empty votes as if it still had that log.
   Otherwise a candidate that has been partitioned since before the move could win with this vote and lose
   committed entries (invariant 5).
-- Pending eventual writes are handed off to a remaining replica before anything is deleted (invariant 11).
+- Pending eventual writes are kept until a remaining replica has applied them (invariant 11). A pending copy
+  on a peer is not enough, because a replica that returned without them would report them as sequenced.
 - Their sequence numbers are not reused within the same incarnation (invariant 9).
 """
 
@@ -22,7 +23,7 @@ import structlog
 from kvapi.v1 import replication_pb2
 from kvnode import limits
 from kvnode.config.settings import Config
-from kvnode.errors import KvnodeError, NoLeader
+from kvnode.errors import CorruptRow, KvnodeError, NoLeader
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.placement.cluster_map import ClusterMap, peers_in, replicas_of
 from kvnode.protocol.raft.core import RaftSettings
@@ -38,7 +39,7 @@ from kvnode.shard.budget import WorkMeter
 from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
-from kvnode.shard.row_layout import META
+from kvnode.shard.row_layout import META, after_prefix
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.disk import OutOfSpace
 from kvnode.storage.memtable import Table
@@ -51,6 +52,8 @@ logger = structlog.get_logger(__name__)
 
 HANDOFF_RETRY_INTERVAL: Seconds = 0.1
 HANDOFF_TIMEOUT: Seconds = 2.0
+HANDOFF_WITH_DATA_MAX: Seconds = 2.0
+"""After this time, a removed replica frees its log and its keys, although its handoff continues."""
 
 
 class ReplicaSet:
@@ -134,7 +137,7 @@ class ReplicaSet:
             floor=self.floors.get(shard, (0, 0)),
             meter=self.meter,
         )
-        replica.restore_local_rows(self._store.scan(shard, LOCAL, bytes([LOCAL[0] + 1])), now)
+        replica.restore_local_rows(self._store.scan(shard, LOCAL, after_prefix(LOCAL)), now)
         replica.restore_pending(recovery.eventual, now)
 
     def _has_leftover_data(self, shard: Shard, recovery: ShardRecovery) -> bool:
@@ -142,6 +145,7 @@ class ReplicaSet:
         return (
             bool(recovery.eventual or any(entry.index for entry in recovery.entries))
             or self._store.get(shard, META) is not None
+            or any(self._store.scan(shard, LOCAL, after_prefix(LOCAL)))
         )
 
     def maybe_serve(self, replica: Replica) -> None:
@@ -235,7 +239,7 @@ class ReplicaManager(Subsystem):
         self._tasks.start(self._delete(replica), f"remove shard {shard}")
 
     async def _delete(self, replica: Replica) -> None:
-        await self._hand_off_pending(replica)
+        keeps_pending = not await self._hand_off_pending(replica)
         shard = replica.shard
         raft = replica.raft
         # The lock makes a snapshot that is being installed write its WAL record first.
@@ -250,17 +254,22 @@ class ReplicaManager(Subsystem):
         # outside the lock.
         await log_discarded
         await self.sweeper.clear(shard)
-        while not await self._delete_rows(shard):
+        while not await self._delete_rows(shard, keeps_pending):
             self.driver.on_space_wanted()
             await asyncio.sleep(FULL_RETRY_INTERVAL)
         logger.info("replica removed", shard=shard)
+        if keeps_pending:
+            # An empty replica takes over the writes. Unless the shard has returned, it is removed in turn.
+            self.add_replica(shard, self.cluster_map().shards[shard].now.voters)
+            self._reconcile()
+            self.driver.send_eventual_now()
 
-    async def _delete_rows(self, shard: Shard) -> bool:
+    async def _delete_rows(self, shard: Shard, keeps_local: bool) -> bool:
         """Switch the shard to its empty side. Return False if the store has no space for that."""
         async with self.flusher.lock:
             are_rows_left = False
             try:
-                await self.store_worker.submit(self.store.switch, shard, keeps_local=False)
+                await self.store_worker.submit(self.store.switch, shard, keeps_local=keeps_local)
             except OutOfSpace:
                 are_rows_left = True
             finally:
@@ -271,28 +280,58 @@ class ReplicaManager(Subsystem):
                     self.sweeper.sweep(shard)
         return not are_rows_left
 
-    async def _hand_off_pending(self, replica: Replica) -> None:
-        """Send the pending eventual writes to the remaining replicas until one of them has them all."""
-        pending = replica.pending_writes
-        while pending.size:
+    async def _hand_off_pending(self, replica: Replica) -> bool:
+        """Send the pending eventual writes to the remaining replicas. Return True once all are sequenced.
+
+        Sequencing may need this node's space, or its vote if the shard has returned. In those cases, flush
+        the writes to the local rows and return False, so that the rest of the replica can be deleted.
+        """
+        shard = replica.shard
+        unsequenced = {write.origin: write.sequence for write in replica.pending_writes.writes()}
+        until = self._loop.time() + HANDOFF_WITH_DATA_MAX
+        while unsequenced:
+            has_returned = self.me in replicas_of(self.cluster_map().shards[shard])
+            must_free_space = replica.raft.log.last_index > 0 and self._loop.time() >= until
+            if (has_returned or must_free_space) and await self._flush_pending(replica):
+                return False
             # Look the replicas up each time, because the shard may move again.
-            peers = [name for name in self.shard_map.replicas[replica.shard] if name != self.me]
-            if any(pending.is_covered_by(peer) for peer in peers):
-                return
-            for peer in peers:
-                # Treat all writes as overdue for handoff, because no other node may be left to send them.
-                overdue_at = self._loop.time() + 2 * pending.handoff_after
-                writes_max = limits.EVENTUAL_BATCH_WRITES_MAX
-                size_bytes_max = limits.EVENTUAL_BATCH_SIZE_BYTES_MAX
-                request = replication_pb2.ReplicateEventualRequest(
-                    batches=pending.batches_for(peer, "", writes_max, size_bytes_max, overdue_at)
-                )
-                try:
-                    response = await self.transport.call(peer, request, HANDOFF_TIMEOUT)
-                except (PeerUnreachable, KvnodeError):
-                    continue
-                for held in response.held:
-                    pending.on_peer_holds(peer, Origin(held.node, held.incarnation), held.held)
-            if not replica.installing:  # Its entries must not pin the WAL during a long handoff.
-                self.driver.rewrite_entries(replica)
+            for peer in self.shard_map.replicas[shard]:
+                if peer != self.me and unsequenced:
+                    await self._send_pending(replica, peer, unsequenced)
             await asyncio.sleep(HANDOFF_RETRY_INTERVAL)
+        return True
+
+    async def _flush_pending(self, replica: Replica) -> bool:
+        """Return True if the local rows hold all pending writes and are intact. Otherwise pause first."""
+        if await self.flusher.flush():
+            try:
+                for _ in self.store.scan(replica.shard, LOCAL, after_prefix(LOCAL)):
+                    pass
+            except CorruptRow:
+                replica.on_corrupt()
+            else:
+                return True
+        await asyncio.sleep(FULL_RETRY_INTERVAL)
+        return False
+
+    async def _send_pending(self, replica: Replica, peer: NodeName, unsequenced: dict[Origin, int]) -> None:
+        """Send one request, and remove each origin whose last write the peer has applied."""
+        pending = replica.pending_writes
+        # Treat all writes as overdue for handoff, because no other node may be left to send them.
+        overdue_at = self._loop.time() + 2 * pending.handoff_after
+        request = replication_pb2.ReplicateEventualRequest(
+            batches=pending.batches_for(
+                peer, "", limits.EVENTUAL_BATCH_WRITES_MAX, limits.EVENTUAL_BATCH_SIZE_BYTES_MAX, overdue_at
+            )
+        )
+        for origin in unsequenced:  # An empty batch asks for the peer's position.
+            request.batches.add(shard=replica.shard, node=origin.node, incarnation=origin.incarnation)
+        try:
+            response = await self.transport.call(peer, request, HANDOFF_TIMEOUT)
+        except (PeerUnreachable, KvnodeError):
+            return
+        for held in response.held:
+            origin = Origin(held.node, held.incarnation)
+            pending.on_peer_holds(peer, origin, held.held)
+            if origin in unsequenced and held.sequenced >= unsequenced[origin]:
+                del unsequenced[origin]

@@ -25,8 +25,9 @@ from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuratio
 from kvnode.protocol.raft.role import ENTRY_COMMAND
 from kvnode.protocol.two_phase_commit.messages import id_of
 from kvnode.runtime.wal_replay import MAP_RECORD, Recovered, replay
+from kvnode.shard.pending_rows import LOCAL, PendingWriteRows
 from kvnode.shard.placement import CLUSTER_MAP
-from kvnode.shard.row_layout import META
+from kvnode.shard.row_layout import META, after_prefix
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.transaction_table import TransactionTable, TxnOutcome
 from kvnode.storage.memtable import Change, Table
@@ -118,6 +119,7 @@ def force_new_cluster(
         entries = _last_entries(survivor, shard, new_map)
         records += [EntryRecord(shard, entry.index, entry.term, entry.kind, entry.data) for entry in entries]
         records.append(HardStateRecord(shard, entries[-1].term, survivor.me, entries[-1].index))
+        _skip_lost_writes(survivor, shard, store)
         rows[shard] = _recovered_rows(survivor, shard, entries, commits, now_ms)
     # One WAL batch switches to the new generation. The store then skips the indexes and the keyspaces'
     # revisions that the lost nodes may have used.
@@ -141,6 +143,19 @@ def _last_entries(survivor: Survivor, shard: Shard, new_map: ClusterMap) -> list
         )
         entries.append(Entry(last + 2, term, ENTRY_COMMAND, change.SerializeToString()))
     return entries
+
+
+def _skip_lost_writes(survivor: Survivor, shard: Shard, store: Store) -> None:
+    """Advance each origin's watermark past the last gap in its pending writes.
+
+    The writes up to that gap were in the lost part of the log, so the later ones would wait for them forever.
+    """
+    flushed = PendingWriteRows().read(store.scan(shard, LOCAL, after_prefix(LOCAL)))
+    held = {(write.origin, write.sequence) for write in (*flushed, *survivor.recovered.shard(shard).eventual)}
+    sequenced = survivor.shards[shard].machine.eventual.sequenced
+    for origin, sequence in sorted(held):
+        if sequence - 1 > sequenced[origin] and (origin, sequence - 1) not in held:
+            sequenced[origin] = sequence - 1
 
 
 def _recovered_rows(

@@ -196,11 +196,6 @@ class Driver:
         """Persist the term and vote of a replica that is being removed."""
         return self._write_record(HardStateRecord(shard, term, vote, 0))
 
-    def rewrite_entries(self, replica: Replica) -> None:
-        """Complete `Raft.save_again` for a removed replica, whose output the driver no longer collects."""
-        for entry in replica.raft.entries_due():
-            self._write_record(EntryRecord(replica.shard, entry.index, entry.term, entry.kind, entry.data))
-
     def write_snapshot_mark(self, shard: Shard, index: Index, term: Term) -> asyncio.Future[None]:
         """Persist the marker of a snapshot up to (index, term). See `ShardRecovery.on_entry`."""
         return self._write_record(EntryRecord(shard, index, term, SNAPSHOT_MARK, b""))

@@ -4,7 +4,8 @@ A tombstone is collected once every live replica has applied it and no live node
 write. An older write that arrives afterwards is superseded (`Rows.gc_threshold`).
 
 The watermarks of a node's earlier incarnations are retired once the node reports that all their writes are
-sequenced. That report stays true, because a node drops a pending write only after it has applied its entry.
+sequenced. That report is true, because a node keeps a pending write until its entry is committed, even if its
+replica is removed.
 """
 
 from __future__ import annotations

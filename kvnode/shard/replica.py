@@ -385,7 +385,11 @@ class Replica:
             self._eventual_due.extend(writes)
             held = self.pending_writes.held(origin)
         answer = replication_pb2.EventualHeld(
-            shard=self.shard, node=origin.node, incarnation=origin.incarnation, held=held
+            shard=self.shard,
+            node=origin.node,
+            incarnation=origin.incarnation,
+            held=held,
+            sequenced=self.machine.eventual.sequenced[origin],
         )
         self.raft.out_answers.append(OutgoingResponse(token, answer))
 

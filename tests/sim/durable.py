@@ -13,7 +13,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from kvnode.protocol.eventual.write import decode_write
-from kvnode.shard.row_layout import META
+from kvnode.shard.pending_rows import LOCAL
+from kvnode.shard.row_layout import META, after_prefix
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, Record
 from kvnode.types import Index, NodeName, Origin, Shard, Term
@@ -140,6 +141,11 @@ class DurableNode:
     def flushed(self, shard: Shard) -> Index:
         """Return the last index that is flushed to the store."""
         return StateMachine.position(self._store.get(shard, META)).index
+
+    def flushed_writes(self, shard: Shard) -> set[tuple[Origin, int]]:
+        """Return the origin and sequence number of each eventual write in the store's local rows."""
+        writes = [decode_write(row) for _, row in self._store.scan(shard, LOCAL, after_prefix(LOCAL))]
+        return {(write.origin, write.sequence) for write in writes}
 
     def holds(self, shard: Shard, index: Index, term: Term | None) -> bool:
         """Return True if the entry is in the WAL or covered by the store. A `term` of None matches any."""

@@ -103,6 +103,8 @@ class InvariantChecker:
         """The operation id of every sequenced eventual write, by value."""
         self.stamps: dict[str, Timestamps] = {}
         """The timestamps of every sequenced eventual write, whether or not it took effect."""
+        self.reported_watermarks: dict[tuple[Shard, Origin], int] = {}
+        """The highest watermarks that peers have reported. They also cover writes that a lock blocks."""
         self.revisions: dict[bytes, Index] = {}
         """The last revision of each key."""
         self._operation_suffix = ""
@@ -502,6 +504,8 @@ class InvariantChecker:
         elif isinstance(response, replication_pb2.ReplicateEventualResponse) and sim.node is not None:
             for held in response.held:
                 origin = Origin(held.node, held.incarnation)
+                reported = self.reported_watermarks.get((held.shard, origin), 0)
+                self.reported_watermarks[held.shard, origin] = max(reported, held.sequenced)
                 replica = sim.node.replicas.get(held.shard)
                 if replica is None:  # The replica has been removed in the meantime.
                     continue

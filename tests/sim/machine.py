@@ -138,12 +138,14 @@ class SimNode:
 
         def switch(shard: Shard, keeps_local: bool) -> None:
             kept = dict(self.store.scan(shard, LOCAL, LOCAL_END))
-            is_removal = not keeps_local and shard not in self.store.shards_with_inactive_rows
+            is_removed = not keeps_local or self.durable.shard(shard).is_removed
+            is_removal = is_removed and shard not in self.store.shards_with_inactive_rows
             if is_removal:
                 self.durable.on_replica_removed(shard)
             original(shard, keeps_local)
             self.durable.on_replaced(shard)
             if is_removal:
+                self.world.checker.raft_invariants.check_replica_removed(self, shard)
                 return
             rows = (row for row in self.store.scan(shard, b"", None) if not row[0].startswith(LOCAL))
             try:

@@ -183,8 +183,9 @@ class RaftInvariants:
             self._world.violate("a leader transfers leadership before its removal", message)
 
     def check_replica_removed(self, sim: SimNode, shard: Shard) -> None:
-        """Check that other nodes hold a shard's pending eventual writes before this node discards its log."""
-        others = [other for other in self._world.nodes.values() if other is not sim and not other.lost]
+        """Check that a removed replica's eventual writes are sequenced, or else remain in the local rows."""
+        checker = self._world.checker
+        kept = sim.durable.flushed_writes(shard)
         replica = sim.node.core.replica_set.stored.get(shard) if sim.node is not None else None
         for origin, sequences in sim.durable.shard(shard).eventual.items():
             for sequence in sequences:
@@ -192,10 +193,10 @@ class RaftInvariants:
                     # It is committed, but the checker records no timestamp for it while it is blocked by a
                     # lock.
                     continue
-                operation = self._world.checker.operation_id(shard, origin, sequence)
-                if operation not in self._world.checker.stamps and not any(
-                    sequence in other.durable.shard(shard).eventual.get(origin, {}) for other in others
-                ):
+                if sequence <= checker.reported_watermarks.get((shard, origin), 0):
+                    continue
+                operation = checker.operation_id(shard, origin, sequence)
+                if operation not in checker.stamps and (origin, sequence) not in kept:
                     self._world.violate(
                         "a removed replica hands off its pending writes", f"{sim.name}: {operation}"
                     )

@@ -37,7 +37,7 @@ class FakeWorld:
     @staticmethod
     def _node(name: str) -> Any:
         model = DurableShard()
-        durable = SimpleNamespace(model=model, shard=lambda shard: model)
+        durable = SimpleNamespace(model=model, shard=lambda shard: model, flushed_writes=lambda shard: set())
         return SimpleNamespace(name=name, life=1, lost=False, durable=durable, former=None, node=None)
 
     def violate(self, rule: str, message: str) -> None:
@@ -146,15 +146,15 @@ def test_leader_that_commits_its_own_removal_is_detected(configuration: Configur
 
 @pytest.mark.parametrize(
     ("placed", "held_by", "passes"),
-    [({}, ["n1", "n2"], True), ({"0.n1.1.7": None}, ["n1"], True), ({}, ["n1"], False)],
-    ids=["on another disk", "sequenced", "lost"],
+    [({}, ["n1", "n2"], False), ({"0.n1.1.7": None}, ["n1"], True), ({}, ["n1"], False)],
+    ids=["pending on another disk", "sequenced", "lost"],
 )
 def test_eventual_write_lost_with_a_removed_replica_is_detected(
     placed: dict[str, None], held_by: list[str], passes: bool
 ) -> None:
     """The replica on n1 is removed while it has a pending write."""
     world = FakeWorld()
-    world.checker = SimpleNamespace(stamps=placed, operation_id=operation_id)
+    world.checker = SimpleNamespace(stamps=placed, operation_id=operation_id, reported_watermarks={})
     for name in held_by:
         world.nodes[name].durable.model.eventual = {Origin("n1", 1): {7: None}}
     RaftInvariants(world).check_replica_removed(world.nodes["n1"], 0)  # type: ignore[arg-type]
@@ -285,7 +285,7 @@ def test_sequenced_write_that_waits_for_a_lock_is_not_lost_with_its_replica(
 ) -> None:
     """The checker has no timestamp for such a write, although it is in the committed log."""
     world = FakeWorld()
-    world.checker = SimpleNamespace(stamps={}, operation_id=operation_id)
+    world.checker = SimpleNamespace(stamps={}, operation_id=operation_id, reported_watermarks={})
     origin = Origin("n1", 1)
     replica = SimpleNamespace(
         machine=SimpleNamespace(eventual=SimpleNamespace(sequenced={origin: sequenced}))

@@ -528,16 +528,18 @@ class ReplicateEventualRequest(_message.Message):
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., batches: _Optional[_Iterable[_Union[EventualBatch, _Mapping]]] = ...) -> None: ...
 
 class EventualHeld(_message.Message):
-    __slots__ = ("shard", "node", "incarnation", "held")
+    __slots__ = ("shard", "node", "incarnation", "held", "sequenced")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCED_FIELD_NUMBER: _ClassVar[int]
     shard: int
     node: str
     incarnation: int
     held: int
-    def __init__(self, shard: _Optional[int] = ..., node: _Optional[str] = ..., incarnation: _Optional[int] = ..., held: _Optional[int] = ...) -> None: ...
+    sequenced: int
+    def __init__(self, shard: _Optional[int] = ..., node: _Optional[str] = ..., incarnation: _Optional[int] = ..., held: _Optional[int] = ..., sequenced: _Optional[int] = ...) -> None: ...
 
 class ReplicateEventualResponse(_message.Message):
     __slots__ = ("message", "held")

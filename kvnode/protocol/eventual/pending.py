@@ -389,14 +389,6 @@ class PendingWrites:
         """Forget what removed members held, so that they no longer count towards `acks`."""
         self._peer_holds = {key: held for key, held in self._peer_holds.items() if key[0] in peers}
 
-    def is_covered_by(self, peer: NodeName) -> bool:
-        """Return True if the peer is known to hold every pending write. Its own writes are not checked."""
-        return all(
-            self._peer_holds.get((peer, origin), -1) >= queue.writes[-1].sequence
-            for origin, queue in self._queues.items()
-            if queue.writes and origin.node != peer
-        )
-
     def replicas_holding(self, sequence: int) -> int:
         """Return how many replicas, including this one, durably hold this node's write `sequence`."""
         peers = sum(

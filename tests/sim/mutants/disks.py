@@ -216,7 +216,7 @@ MUTANTS = (
         (
             Change(
                 REPLICA_MANAGER,
-                "replica.restore_local_rows(self._store.scan(shard, LOCAL, bytes([LOCAL[0] + 1])), now)",
+                "replica.restore_local_rows(self._store.scan(shard, LOCAL, after_prefix(LOCAL)), now)",
                 "pass",
             ),
         ),

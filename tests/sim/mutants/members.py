@@ -150,7 +150,7 @@ MUTANTS = (
         "A removed replica does not hand off its pending eventual writes, so those that no other replica "
         "has are lost.",
         ("stranded-writes", "members"),
-        (Change(REPLICA_MANAGER, "        await self._hand_off_pending(replica)\n", ""),),
+        (Change(REPLICA_MANAGER, "not await self._hand_off_pending(replica)", "False"),),
     ),
     # ---- cluster membership --------------------------------------------------------------------------------
     Mutant(

@@ -77,6 +77,7 @@ class LockWorkload:
         while left := [
             (sim.name, key)
             for sim in world.live()
+            if sim.node is not None
             for replica in sim.node.replicas.values()
             for key, version in replica.machine.rows.scan(b"", None)
             if version.expires or version.lease or not replica.machine.expiry.is_idle

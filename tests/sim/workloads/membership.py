@@ -117,6 +117,9 @@ class Operators:
         if not self._may_remove(sim):
             return
         request = cluster_pb2.ChangeMembersRequest(remove=cluster_pb2.RemoveNode(name=sim.name))
+        if not sim.has_joined:
+            # A node that is removed before it joins never learns of that. Joining sets the flag again.
+            sim.belongs = False
         if await self.ask(request) and self._rng.random() < 0.5:
             sim.kill("down while it is removed")
             self.world.loop.create_task(self._start_after_removal(sim), name=f"{sim.name} comes back")

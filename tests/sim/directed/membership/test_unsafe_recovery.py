@@ -9,14 +9,18 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import kv_pb2, members_pb2
+from kvcommon.hashing import shard_of
 from kvnode.errors import UnusableDirectory
 from kvnode.membership.unsafe_recovery import Survivor, force_new_cluster, read_survivor
 from kvnode.node import Node
+from kvnode.protocol.eventual.write import Write
 from kvnode.protocol.placement.cluster_map import successor, validate_map
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.wal_replay import MAP_RECORD
-from kvnode.storage.records import NodeRecord
+from kvnode.shard.pending_rows import PendingWriteRows
+from kvnode.storage.records import EventualRecord, NodeRecord
 from kvnode.storage.wal import Wal
+from kvnode.types import Origin
 from tests.sim.disk import SimulatedDisk
 from tests.sim.loop import SimulatedLoop, run
 from tests.support.cluster_map import GENERATION
@@ -99,6 +103,36 @@ def test_survivor_serves_all_its_data_as_a_cluster_of_one() -> None:
             "the next membership change must start from this map"
         )
         await restarted.stop()
+
+    in_virtual_time(test)
+
+
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_pending_write_is_sequenced_although_its_predecessors_are_lost(is_flushed: bool) -> None:
+    """The survivor has skipped four writes, because a peer reported that they were in the log."""
+
+    async def test(loop: SimulatedLoop) -> None:
+        nodes = InMemoryCluster(loop)
+        await nodes.wait_for_leaders()
+        await nodes.until(lambda: _have_converged(nodes))
+        await nodes.stop()
+        lost = nodes.nodes["n2"]
+        shard = shard_of(b"k", SHARDS)
+        write = Write(Origin("n1", 1), 5, 1, 0, b"k", b"v", "", 0, False)
+        if is_flushed:
+            lost.env.store.commit({shard: PendingWriteRows().due([write])})
+        else:
+            log, _ = open_data_dir(lost)
+            log.write([EventualRecord(shard, write.encode())])
+            log.close()
+        log, survivor = open_data_dir(lost)
+        force_new_cluster(survivor, log, lost.env.store, NEW_GENERATION, lost.env.wall_ms(), False)
+        log.close()
+        nodes.cut_off = {"n1", "n3"}
+        alone = await restart(lost)
+        await nodes.until(lambda: not alone.replicas[shard].pending_writes.size)
+        assert await get(alone, b"k") == b"v"
+        await alone.stop()
 
     in_virtual_time(test)
 

@@ -76,20 +76,6 @@ async def test_corrupt_replica_does_not_pin_the_wal(cluster: SimulatedCluster, k
 
 
 @on_simulated_cluster()
-async def test_removed_replica_does_not_pin_the_wal_during_its_handoff(
-    cluster: SimulatedCluster, kv: AsyncClient
-) -> None:
-    node = cluster.node("n1")
-    replica = node.replicas[0]
-    cluster.cut_off("n1")
-    await cluster.stub("n1").Put(EVENTUAL_PUT, timeout=1)
-    await outcome(cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"uncommitted"), timeout=3))
-    node.membership.replica_manager.remove_replica(0)
-    await check_truncation_keeps_the_log(cluster, "n1", replica.raft.log.last_index)
-    assert cluster.node("n1").replicas[0].pending_writes.size == 1
-
-
-@on_simulated_cluster()
 async def test_pending_rows_are_deleted_after_a_snapshot_has_sequenced_them(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
@@ -135,17 +121,14 @@ async def test_rewrite_that_finds_the_disk_full_does_not_block_the_removal(
     replica = node.replicas[0]
     disk = cluster.nodes["n1"].disk
     cluster.cut_off("n1")
-    await cluster.stub("n1").Put(EVENTUAL_PUT, timeout=1)
     large_put = kv_pb2.PutRequest(key=b"uncommitted", value=bytes(500_000))
     await asyncio.gather(*(outcome(cluster.stub("n1").Put(large_put, timeout=1)) for _ in range(6)))
-    node.membership.replica_manager.remove_replica(0)
     await node.storage.flusher.flush()
     replica.raft.save_again(replica.flushed)
     disk.capacity_bytes -= disk.free_bytes()
     await cluster.until(lambda: node.storage.driver.writing_blocked)
-    cluster.network.heal()
-    await cluster.until(lambda: node.membership.replica_manager.replica_set.stored.get(0) is not replica)
+    node.membership.replica_manager.remove_replica(0)
+    await cluster.until(lambda: node.core.replica_set.stored.get(0) is not replica)
     cluster.nodes["n1"].lose_power()
     cluster.nodes["n1"].start()
-    await asyncio.sleep(5)
-    assert await kv.get("e") is not None
+    assert cluster.node("n1").replicas[0].raft.log.last_index == 0

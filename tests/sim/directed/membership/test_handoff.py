@@ -1,0 +1,126 @@
+"""Tests that a node keeps a removed replica's eventual writes until they are sequenced (invariant 11)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from unittest.mock import patch
+
+import pytest
+
+from kvapi.v1 import cluster_pb2, kv_pb2
+from kvclient import AsyncClient
+from kvnode import limits
+from kvnode.shard.pending_rows import LOCAL
+from kvnode.shard.row_layout import DATA
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.workloads.membership import Operators
+
+INCREMENT = kv_pb2.IncrementRequest(key=b"sum", by=1, consistency=kv_pb2.CONSISTENCY_EVENTUAL)
+
+
+def restart(cluster: SimulatedCluster, name: str) -> None:
+    cluster.nodes[name].lose_power()
+    cluster.nodes[name].start()
+
+
+def remove_replica(cluster: SimulatedCluster, name: str) -> None:
+    group = cluster.nodes[name].group
+    assert group is not None
+    group.run(cluster.node(name).membership.replica_manager.remove_replica, 0)
+
+
+async def drain(cluster: SimulatedCluster, name: str) -> None:
+    request = cluster_pb2.ChangeMembersRequest(drain=cluster_pb2.DrainNode(name=name))
+    assert await Operators(cluster, lambda: True).ask(request)
+    await cluster.until(lambda: not cluster.node(name).replicas)
+
+
+@asynccontextmanager
+async def drained_with_pending_write(cluster: SimulatedCluster) -> AsyncIterator[str]:
+    """Yield a drained node that has accepted two increments. The second stays pending during the block."""
+    name = next(
+        name for name in cluster.nodes if cluster.node(name).replicas and name != cluster.leader().name
+    )
+    await cluster.stub(name).Increment(INCREMENT, timeout=1)
+    await asyncio.sleep(1)
+    with patch.object(limits, "SEQUENCE_ENTRIES_IN_FLIGHT_MAX", 0):
+        await cluster.stub(name).Increment(INCREMENT, timeout=1)
+        await drain(cluster, name)
+        yield name
+
+
+async def assert_sum(kv: AsyncClient, expected: bytes) -> None:
+    await kv.put("other", "v")
+    await asyncio.sleep(5)
+    item = await kv.get("sum")
+    assert item is not None
+    assert item.value == expected
+
+
+@pytest.mark.parametrize("away_s", [0.5, 5])
+@on_simulated_cluster(nodes=4)
+async def test_returned_replica_does_not_retire_its_pending_writes(
+    cluster: SimulatedCluster, kv: AsyncClient, away_s: float
+) -> None:
+    """The replica must also become a voter without waiting for its write, which may need that voter."""
+    spare = next(name for name in cluster.nodes if not cluster.node(name).replicas)
+    async with drained_with_pending_write(cluster) as name:
+        await asyncio.sleep(away_s)
+        restart(cluster, name)
+        request = cluster_pb2.ChangeMembersRequest(add=cluster_pb2.AddNode(name=name))
+        assert await Operators(cluster, lambda: True).ask(request)
+        await drain(cluster, spare)
+        await asyncio.sleep(5)
+        assert name in cluster.node(name).replicas[0].raft.voters
+    await assert_sum(kv, b"2")
+
+
+@on_simulated_cluster(nodes=4)
+async def test_long_handoff_frees_the_log_and_the_keys(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """In a full cluster, the write may not be sequenced before that (invariant 31)."""
+    async with drained_with_pending_write(cluster) as name:
+        await asyncio.sleep(5)
+        restart(cluster, name)
+        node = cluster.node(name)
+        await asyncio.sleep(5)
+        replica = node.core.replica_set.stored[0]
+        assert (replica.raft.log.last_index, replica.pending_writes.size) == (0, 1)
+        assert node.env.store.get(0, DATA + b"sum") is None
+    await assert_sum(kv, b"2")
+    assert node.core.replica_set.is_empty
+    assert not list(node.env.store.scan(0, b"", None))
+
+
+@pytest.mark.parametrize("delay_s", [0.0, 0.05, 0.15, 0.25, 0.35, 0.45, 0.6, 1.0])
+@on_simulated_cluster()
+async def test_only_copy_of_a_write_survives_a_power_loss_during_the_removal(
+    cluster: SimulatedCluster, kv: AsyncClient, delay_s: float
+) -> None:
+    """Each step of the removal takes 0.1 s."""
+    cluster.cut_off("n3")
+    await cluster.stub("n3").Increment(INCREMENT, timeout=1)
+    with patch.object(cluster.loop, "_executor_latency_s_min", 0.1):
+        remove_replica(cluster, "n3")
+        await asyncio.sleep(delay_s)
+        restart(cluster, "n3")
+    cluster.network.heal()
+    await assert_sum(kv, b"1")
+
+
+@on_simulated_cluster()
+async def test_corrupt_row_of_a_pending_write_is_rewritten_before_the_removal(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    node = cluster.node("n3")
+    cluster.cut_off("n3")
+    for _ in range(3):
+        await cluster.stub("n3").Increment(INCREMENT, timeout=1)
+    await node.storage.flusher.flush()
+    cluster.nodes["n3"].store.corrupt(0, next(iter(node.env.store.scan(0, LOCAL, None)))[0])
+    remove_replica(cluster, "n3")
+    await asyncio.sleep(10)
+    assert node.replicas[0].pending_writes.size == 3
+    cluster.network.heal()
+    await assert_sum(kv, b"3")
