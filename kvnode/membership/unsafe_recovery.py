@@ -13,9 +13,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import chain
 
 from kvapi.v1 import members_pb2, replication_pb2
-from kvnode.codec.messages import Command, DecideCommand, ForgetCommand, ResolveCommand
+from kvnode.codec.messages import Command, DecideCommand, ForgetCommand, ResolveCommand, SequenceCommand
 from kvnode.errors import UnusableDirectory
 from kvnode.membership import generation
 from kvnode.membership.replayed_log import ReplayedLog, recorded_commits, transaction_losses
@@ -119,8 +120,7 @@ def force_new_cluster(
         entries = _last_entries(survivor, shard, new_map)
         records += [EntryRecord(shard, entry.index, entry.term, entry.kind, entry.data) for entry in entries]
         records.append(HardStateRecord(shard, entries[-1].term, survivor.me, entries[-1].index))
-        _skip_lost_writes(survivor, shard, store)
-        rows[shard] = _recovered_rows(survivor, shard, entries, commits, now_ms)
+        rows[shard] = _recovered_rows(survivor, store, shard, entries, commits, now_ms)
     # One WAL batch switches to the new generation. The store then skips the indexes and the keyspaces'
     # revisions that the lost nodes may have used.
     wal.write(records)
@@ -145,21 +145,27 @@ def _last_entries(survivor: Survivor, shard: Shard, new_map: ClusterMap) -> list
     return entries
 
 
-def _skip_lost_writes(survivor: Survivor, shard: Shard, store: Store) -> None:
-    """Advance each origin's watermark past the last gap in its pending writes.
+def _gap_closures(survivor: Survivor, store: Store, shard: Shard) -> Iterator[Command]:
+    """Yield commands that sequence each origin's pending writes through its last gap. Apply each at once.
 
-    The writes up to that gap were in the lost part of the log, so the later ones would wait for them forever.
+    The writes of a gap were in the lost part of the log, so the later ones would wait for them forever.
     """
     flushed = PendingWriteRows().read(store.scan(shard, LOCAL, after_prefix(LOCAL)))
-    held = {(write.origin, write.sequence) for write in (*flushed, *survivor.recovered.shard(shard).eventual)}
+    writes = (*flushed, *survivor.recovered.shard(shard).eventual)
+    held = {(write.origin, write.sequence): write for write in writes}
+    ordered = sorted(held)
+    after_gap = {origin: sequence for origin, sequence in ordered if (origin, sequence - 1) not in held}
     sequenced = survivor.shards[shard].machine.eventual.sequenced
-    for origin, sequence in sorted(held):
-        if sequence - 1 > sequenced[origin] and (origin, sequence - 1) not in held:
+    for origin, sequence in ordered:
+        if sequenced[origin] < sequence <= after_gap[origin] and sequenced[origin] + 1 < after_gap[origin]:
             sequenced[origin] = sequence - 1
+            command = SequenceCommand(writes=[held[origin, sequence].to_message()])
+            yield Command(hlc=survivor.recovered.clock_bound, sequence=command)
 
 
 def _recovered_rows(
     survivor: Survivor,
+    store: Store,
     shard: Shard,
     last_entries: list[Entry],
     commits: Mapping[Txn, TxnOutcome],
@@ -175,7 +181,8 @@ def _recovered_rows(
     for keyspace in machine.keyspaces.by_name.values():
         keyspace.begin_generation(generation.first_revision(keyspace.info, alive_ms, now_ms))
     # These writes come after the jump, so that they reuse no revision of a keyspace (invariant 25).
-    for command in _completions(shard, machine.transactions, commits, survivor.recovered.clock_bound):
+    completions = _completions(shard, machine.transactions, commits, survivor.recovered.clock_bound)
+    for command in chain(completions, _gap_closures(survivor, store, shard)):
         replayed.apply(Entry(machine.applied + 1, machine.applied_term, ENTRY_COMMAND, command.encode()))
     # A stored result may report writes that another shard has lost. And a transaction that this shard has
     # lost may have taken effect in another, so its retry must not execute either (invariant 12).

@@ -355,6 +355,11 @@ class Process:
             etcd_port.reload_tls()
 
     def _on_removed(self) -> None:
+        replicas = self._node.core.replica_set.stored.values()
+        if pending := sum(replica.pending_writes.size for replica in replicas):
+            logger.warning(
+                "the handoff has not ended; eventual writes that only this node has are lost", pending=pending
+            )
         logger.warning(
             "this node was removed from the cluster and has no replicas; its data directory may be deleted"
         )

@@ -66,6 +66,8 @@ def disagreement(world: World) -> str:
                 return f"{name} is not running"
             replica = sim.node.replicas.get(shard)
             if replica is None:
+                if shard in sim.node.core.replica_set.stored:
+                    return f"shard {shard}: {name} has not finished removing its replica"
                 continue
             if replica.pending_writes.size:
                 held = [

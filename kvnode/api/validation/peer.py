@@ -203,8 +203,9 @@ class PeerValidator:
                 continue
             path = f"batches[{number}]"
             # Accept any other origin, because a former member's writes are handed off until they are in the
-            # log.
-            if not 0 < len(batch.node) <= NAME_SIZE_MAX or batch.node == self._me:
+            # log. A removed replica also asks for the position of this node's own writes.
+            is_query = not batch.writes and not batch.sequenced
+            if not 0 < len(batch.node) <= NAME_SIZE_MAX or (batch.node == self._me and not is_query):
                 raise InvalidRequest(
                     f"{path}.node",
                     f"{self._me} does not accept eventual writes with origin {batch.node[:64]!r} for shard "

@@ -124,3 +124,19 @@ async def test_corrupt_row_of_a_pending_write_is_rewritten_before_the_removal(
     assert node.replicas[0].pending_writes.size == 3
     cluster.network.heal()
     await assert_sum(kv, b"3")
+
+
+@on_simulated_cluster(nodes=2)
+async def test_handoff_ends_if_the_only_peer_is_the_origin_of_a_write(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    with patch.object(limits, "SEQUENCE_ENTRIES_IN_FLIGHT_MAX", 0):
+        for name in ("n1", "n2"):
+            await cluster.stub(name).Increment(INCREMENT, timeout=1)
+        await cluster.until(
+            lambda: all(cluster.node(n).replicas[0].pending_writes.size == 2 for n in ("n1", "n2"))
+        )
+        assert await Operators(cluster, lambda: True).ask(cluster_pb2.ChangeMembersRequest(copies=1))
+        await asyncio.sleep(5)
+    await assert_sum(kv, b"2")
+    assert sum(cluster.node(name).core.replica_set.is_empty for name in ("n1", "n2")) == 1

@@ -109,7 +109,7 @@ def test_survivor_serves_all_its_data_as_a_cluster_of_one() -> None:
 
 @pytest.mark.parametrize("is_flushed", [False, True])
 def test_pending_write_is_sequenced_although_its_predecessors_are_lost(is_flushed: bool) -> None:
-    """The survivor has skipped four writes, because a peer reported that they were in the log."""
+    """The survivor has skipped writes 3, 4 and 6, because a peer reported that they were in the log."""
 
     async def test(loop: SimulatedLoop) -> None:
         nodes = InMemoryCluster(loop)
@@ -118,12 +118,12 @@ def test_pending_write_is_sequenced_although_its_predecessors_are_lost(is_flushe
         await nodes.stop()
         lost = nodes.nodes["n2"]
         shard = shard_of(b"k", SHARDS)
-        write = Write(Origin("n1", 1), 5, 1, 0, b"k", b"v", "", 0, False)
+        writes = [Write(Origin("n1", 1), number, 1, 0, b"k", 1, "", 0, False) for number in (1, 2, 5, 7)]
         if is_flushed:
-            lost.env.store.commit({shard: PendingWriteRows().due([write])})
+            lost.env.store.commit({shard: PendingWriteRows().due(writes)})
         else:
             log, _ = open_data_dir(lost)
-            log.write([EventualRecord(shard, write.encode())])
+            log.write([EventualRecord(shard, write.encode()) for write in writes])
             log.close()
         log, survivor = open_data_dir(lost)
         force_new_cluster(survivor, log, lost.env.store, NEW_GENERATION, lost.env.wall_ms(), False)
@@ -131,7 +131,7 @@ def test_pending_write_is_sequenced_although_its_predecessors_are_lost(is_flushe
         nodes.cut_off = {"n1", "n3"}
         alone = await restart(lost)
         await nodes.until(lambda: not alone.replicas[shard].pending_writes.size)
-        assert await get(alone, b"k") == b"v"
+        assert await get(alone, b"k") == b"4"
         await alone.stop()
 
     in_virtual_time(test)
