@@ -108,7 +108,7 @@ class Prefetcher:
         self._warm_cache()
 
     def _warm_cache(self) -> None:
-        """Load a page that nobody waits for. Otherwise unused pages would keep the probes on forever."""
+        """Load a page that no request needs. Otherwise unused pages would keep the probes on forever."""
         if self._is_stopped or self._busy or (self._warming is not None and not self._warming.done()):
             return
         if pages := self._store.pages_to_warm():

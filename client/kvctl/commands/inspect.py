@@ -100,7 +100,8 @@ def transfer_leader(
             lambda stub, timeout_s: stub.TransferLeadership(request, timeout=timeout_s)
         )
     to = member_named(to, _names(shard_map))
-    led_before = (shard, to, response.term) in [(at.shard, at.leader, at.term) for at in shard_map.shards]
+    terms = (response.term, 0)  # A node without a replica of the shard reports term 0.
+    led_before = any(at.shard == shard and at.leader == to and at.term in terms for at in shard_map.shards)
     already_leader = to != "" and led_before and response.leader == to
     verb = "already leads" if already_leader else "leads"
     text = f"{response.leader} {verb} shard {shard} in term {response.term}"

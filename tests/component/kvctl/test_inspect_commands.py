@@ -222,6 +222,16 @@ def test_transfer_to_current_leader_is_a_no_op(run: Run, cluster: AdminCluster) 
     assert run("transfer-leader", "2", leader).out == f"{leader} already leads shard 2 in term 1\n"
 
 
+def test_no_op_transfer_is_recognized_if_the_topology_has_no_term(
+    run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster.elect(2, "n2")
+    topology = cluster.topology()
+    topology.shards[2].term = 0
+    monkeypatch.setattr(cluster, "topology", lambda *_: topology)
+    assert run("transfer-leader", "2", "n2").out.startswith("n2 already leads shard 2")
+
+
 def test_superseded_lists_each_write_once(run: Run, cluster: AdminCluster) -> None:
     """Only each shard's leader is queried, so replicas do not cause duplicates."""
     cluster.holds_eventual = True

@@ -63,6 +63,7 @@ async def test_transfer_without_a_known_successor_fails(cluster: SimulatedCluste
         await transfer(cluster, old, new)
 
 
+@pytest.mark.interpreted
 @on_simulated_cluster(nodes=4)
 async def test_removed_leader_accepts_writes_between_failed_transfers(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch

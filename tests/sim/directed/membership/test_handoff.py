@@ -60,6 +60,7 @@ async def assert_sum(kv: AsyncClient, expected: bytes) -> None:
 
 
 @pytest.mark.parametrize("away_s", [0.5, 5])
+@pytest.mark.interpreted
 @on_simulated_cluster(nodes=4)
 async def test_returned_replica_does_not_retire_its_pending_writes(
     cluster: SimulatedCluster, kv: AsyncClient, away_s: float
@@ -77,6 +78,7 @@ async def test_returned_replica_does_not_retire_its_pending_writes(
     await assert_sum(kv, b"2")
 
 
+@pytest.mark.interpreted
 @on_simulated_cluster(nodes=4)
 async def test_long_handoff_frees_the_log_and_the_keys(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """In a full cluster, the write may not be sequenced before that (invariant 31)."""
@@ -126,6 +128,7 @@ async def test_corrupt_row_of_a_pending_write_is_rewritten_before_the_removal(
     await assert_sum(kv, b"3")
 
 
+@pytest.mark.interpreted
 @on_simulated_cluster(nodes=2)
 async def test_handoff_ends_if_the_only_peer_is_the_origin_of_a_write(
     cluster: SimulatedCluster, kv: AsyncClient
