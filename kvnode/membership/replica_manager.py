@@ -21,7 +21,7 @@ from dataclasses import dataclass
 import structlog
 
 from kvapi.v1 import replication_pb2
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.config.settings import Config
 from kvnode.errors import CorruptRow, KvnodeError, NoLeader
 from kvnode.peer.transport import PeerUnreachable, Transport
@@ -35,7 +35,7 @@ from kvnode.runtime.sweeper import Sweeper
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.wal_replay import FORMER_RECORD, Recovered, ShardRecovery, encode_floors
 from kvnode.runtime.worker import Worker
-from kvnode.shard.budget import WorkMeter
+from kvnode.shard.budget import WorkMeter, read_cost
 from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
@@ -103,8 +103,10 @@ class ReplicaSet:
         for replica in self.replicas.values():
             self.maybe_serve(replica)
 
-    def open(self, shard: Shard, voters: Sequence[NodeName], recovery: ShardRecovery) -> None:
-        """Open a replica from its recovered state. Raises `Corrupt`."""
+    def open(
+        self, shard: Shard, voters: Sequence[NodeName], recovery: ShardRecovery, former: Replica | None = None
+    ) -> None:
+        """Open a replica from its recovered state, with the pending writes of `former`. Raises `Corrupt`."""
         now = self._loop.time()
         position = StateMachine.position(self._store.get(shard, META))
         log = recovery.log(shard, position.index, position.term, self._config.replication.entries_retained)
@@ -137,7 +139,10 @@ class ReplicaSet:
             floor=self.floors.get(shard, (0, 0)),
             meter=self.meter,
         )
-        replica.restore_local_rows(self._store.scan(shard, LOCAL, after_prefix(LOCAL)), now)
+        if former is None:
+            replica.restore_local_rows(self._store.scan(shard, LOCAL, after_prefix(LOCAL)), now)
+        else:
+            replica.take_over_pending(former)
         replica.restore_pending(recovery.eventual, now)
 
     def _has_leftover_data(self, shard: Shard, recovery: ShardRecovery) -> bool:
@@ -215,12 +220,15 @@ class ReplicaManager(Subsystem):
             elif not is_assigned and shard in self._replicas:
                 self.remove_replica(shard)
 
-    def add_replica(self, shard: Shard, voters: Sequence[NodeName]) -> bool:
-        """Add an empty replica for the leader to fill. Return False if the former one still exists."""
+    def add_replica(self, shard: Shard, voters: Sequence[NodeName], former: Replica | None = None) -> bool:
+        """Add an empty replica for the leader to fill. Return False if the former one still exists.
+
+        `former` is a deleted replica whose pending eventual writes the new one takes over.
+        """
         if shard in self.replica_set.stored:
             return False
         hard_state = self.replica_set.hard_states.get(shard, HardState())
-        self.replica_set.open(shard, voters, ShardRecovery(hard_state=hard_state._replace(commit=0)))
+        self.replica_set.open(shard, voters, ShardRecovery(hard_state=hard_state._replace(commit=0)), former)
         self._replicas[shard].pending_writes.numbered = self._last_sequences.get(shard, 0)
         logger.info("replica added", shard=shard)
         self.driver.wake(shard)
@@ -260,7 +268,7 @@ class ReplicaManager(Subsystem):
         logger.info("replica removed", shard=shard)
         if keeps_pending:
             # An empty replica takes over the writes. Unless the shard has returned, it is removed in turn.
-            self.add_replica(shard, self.cluster_map().shards[shard].now.voters)
+            self.add_replica(shard, self.cluster_map().shards[shard].now.voters, replica)
             self._reconcile()
             self.driver.send_eventual_now()
 
@@ -305,14 +313,25 @@ class ReplicaManager(Subsystem):
         """Return True if the local rows hold all pending writes and are intact. Otherwise pause first."""
         if await self.flusher.flush():
             try:
-                for _ in self.store.scan(replica.shard, LOCAL, after_prefix(LOCAL)):
-                    pass
+                start = LOCAL
+                while start:
+                    start = self._verify_local_rows(replica.shard, start)
+                    await asyncio.sleep(0)
             except CorruptRow:
                 replica.on_corrupt()
             else:
                 return True
         await asyncio.sleep(FULL_RETRY_INTERVAL)
         return False
+
+    def _verify_local_rows(self, shard: Shard, start: bytes) -> bytes:
+        """Read one step's rows. Return the next step's start, or b"" at the end. Raises `CorruptRow`."""
+        work = 0
+        for key, row in self.store.scan(shard, start, after_prefix(LOCAL)):
+            work += read_cost(key, len(row))
+            if work >= rules.APPLY_WORK_MAX:
+                return key + b"\0"
+        return b""
 
     async def _send_pending(self, replica: Replica, peer: NodeName, unsequenced: dict[Origin, int]) -> None:
         """Send one request, and remove each origin whose last write the peer has applied."""

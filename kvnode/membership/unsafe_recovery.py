@@ -145,7 +145,7 @@ def _last_entries(survivor: Survivor, shard: Shard, new_map: ClusterMap) -> list
     return entries
 
 
-def _gap_closures(survivor: Survivor, store: Store, shard: Shard) -> Iterator[Command]:
+def _writes_through_gaps(survivor: Survivor, store: Store, shard: Shard) -> Iterator[Command]:
     """Yield commands that sequence each origin's pending writes through its last gap. Apply each at once.
 
     The writes of a gap were in the lost part of the log, so the later ones would wait for them forever.
@@ -182,7 +182,7 @@ def _recovered_rows(
         keyspace.begin_generation(generation.first_revision(keyspace.info, alive_ms, now_ms))
     # These writes come after the jump, so that they reuse no revision of a keyspace (invariant 25).
     completions = _completions(shard, machine.transactions, commits, survivor.recovered.clock_bound)
-    for command in chain(completions, _gap_closures(survivor, store, shard)):
+    for command in chain(completions, _writes_through_gaps(survivor, store, shard)):
         replayed.apply(Entry(machine.applied + 1, machine.applied_term, ENTRY_COMMAND, command.encode()))
     # A stored result may report writes that another shard has lost. And a transaction that this shard has
     # lost may have taken effect in another, so its retry must not execute either (invariant 12).

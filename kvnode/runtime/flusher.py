@@ -9,7 +9,7 @@ large write to the disk.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -24,9 +24,10 @@ from kvnode.runtime.space import Space
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import Worker
 from kvnode.runtime.write_throttle import allowed_bytes_per_s
+from kvnode.shard.pending_rows import FlushRow, encode_rows
 from kvnode.shard.replica import Replica
 from kvnode.storage.disk import Disk, OutOfSpace, release_retained
-from kvnode.storage.memtable import Change, Table
+from kvnode.storage.memtable import Table
 from kvnode.storage.store import Store
 from kvnode.storage.wal import Wal
 from kvnode.types import Index, Seconds, Shard
@@ -66,7 +67,7 @@ STEPS_SIZE_BYTES_MAX = 32 * 1024 * 1024
 NO_REPLICA = 1 << 62
 """The flushed index for a shard without a replica here, which lets the WAL drop all its entries."""
 
-Rows = list[Change]
+Rows = list[FlushRow]
 
 
 def unflushed_rows_bytes_max(memtable_size_bytes: int) -> int:
@@ -327,7 +328,7 @@ class Flusher(Subsystem):
                 replica.raft.save_again(replica.flushed)
                 self._driver.wake(replica.shard)
 
-    def _commit(self, part: Mapping[Shard, Iterable[Change]], paced: bool) -> None:
+    def _commit(self, part: Mapping[Shard, Rows], paced: bool) -> None:
         """Commit on the store thread, and retry once immediately if there is no space.
 
         A failed commit makes the pages that the previous commit freed usable. A later retry would include the
@@ -335,7 +336,9 @@ class Flusher(Subsystem):
         """
 
         def commit(is_urgent: Callable[[], bool]) -> None:
-            self._store.commit({shard: self._pacer.on_thread(part[shard], is_urgent) for shard in part})
+            self._store.commit(
+                {shard: self._pacer.on_thread(encode_rows(part[shard]), is_urgent) for shard in part}
+            )
 
         try:
             commit(lambda: self._is_urgent or not paced)
@@ -384,7 +387,7 @@ class Flusher(Subsystem):
 
 def _split_transactions(
     rows: Mapping[Shard, Rows], sizes: Mapping[Shard, int], size_bytes: int
-) -> Iterator[Mapping[Shard, Iterable[Change]]]:
+) -> Iterator[Mapping[Shard, Rows]]:
     """Split the rows into groups of whole shards. A group ends once it has reached `size_bytes`."""
     part: dict[Shard, Rows] = {}
     size = 0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from kvnode.protocol.eventual.write import Write, decode_write
@@ -11,6 +11,15 @@ from kvnode.types import LOCAL_PREFIX, Origin
 
 LOCAL: Final = LOCAL_PREFIX
 """The key prefix of local rows."""
+
+FlushRow = tuple[bytes, Write | bytes | None]
+"""A key with its new value, which is None for a delete."""
+
+
+def encode_rows(rows: Iterable[FlushRow]) -> Iterator[tuple[bytes, bytes | None]]:
+    """Yield the rows as the store takes them. Encoding a backlog is too much work for the event loop."""
+    for key, value in rows:
+        yield key, value.encode() if isinstance(value, Write) else value
 
 
 class PendingWriteRows:
@@ -29,11 +38,11 @@ class PendingWriteRows:
         """The number of rows in the store."""
         return len(self._stored)
 
-    def due(self, writes: Iterable[Write]) -> list[tuple[bytes, bytes | None]]:
+    def due(self, writes: Iterable[Write]) -> list[FlushRow]:
         """Return the changes for a flush: a row for each write not yet stored, and None for each obsolete
         row.
         """
-        rows: list[tuple[bytes, bytes | None]] = []
+        rows: list[FlushRow] = []
         pending: dict[bytes, bool] = {}
         self._in_flush_up_to = {}
         for write in writes:
@@ -41,7 +50,7 @@ class PendingWriteRows:
             pending[key] = True
             self._in_flush_up_to[write.origin] = write.sequence
             if not self._stored.get(key, False):
-                rows.append((key, write.encode()))
+                rows.append((key, write))
         rows.extend((key, None) for key in self._stored if key not in pending)
         # `_stored` changes only in `on_flushed`, because after a failed flush the obsolete rows must still be
         # deleted.

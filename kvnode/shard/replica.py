@@ -41,7 +41,7 @@ from kvnode.shard import gc
 from kvnode.shard.apply_result import ApplyResult, Retired, Sequenced
 from kvnode.shard.budget import Budget, WorkMeter, write_cost
 from kvnode.shard.failed_entry import MarkEntry, describe_failure
-from kvnode.shard.pending_rows import PendingWriteRows
+from kvnode.shard.pending_rows import FlushRow, PendingWriteRows
 from kvnode.shard.placement import Table
 from kvnode.shard.proposals import PendingProposal, ProposalBytes, Proposals
 from kvnode.shard.ready import DurablePosition, Ready, Reply
@@ -507,7 +507,7 @@ class Replica:
         """True if the store has more eventual writes than are still pending, as it may after a snapshot."""
         return self._pending_rows.count > self.pending_writes.size
 
-    def local_rows(self) -> list[tuple[bytes, bytes | None]]:
+    def local_rows(self) -> list[FlushRow]:
         """Return the changes to the rows of pending eventual writes for the next flush."""
         return self._pending_rows.due(self.pending_writes.writes())
 
@@ -518,6 +518,11 @@ class Replica:
     def restore_local_rows(self, rows: Iterable[tuple[bytes, bytes]], now: Seconds) -> None:
         """Restore the pending eventual writes of the last flush at startup."""
         self.restore_pending(self._pending_rows.read(rows), now)
+
+    def take_over_pending(self, former: Replica) -> None:
+        """Adopt the pending eventual writes and the local rows of the shard's removed replica."""
+        self.pending_writes.take_over(former.pending_writes)
+        self._pending_rows = former._pending_rows
 
     def maybe_collect(
         self,

@@ -197,8 +197,8 @@ class InvariantChecker:
         """Install the checks in the replicas that are added while the node runs."""
         open_replica = node.core.replica_set.open
 
-        def open_and_watch(shard: Shard, voters: Any, recovery: Any) -> None:
-            open_replica(shard, voters, recovery)
+        def open_and_watch(shard: Shard, voters: Any, recovery: Any, former: Replica | None = None) -> None:
+            open_replica(shard, voters, recovery, former)
             replica = node.replicas[shard]
             for forgotten in sim.durable.on_replica_added(replica):
                 self._world.violate(

@@ -21,7 +21,7 @@ from kvnode.protocol.raft.core import RaftSettings
 from kvnode.protocol.raft.messages import OutgoingResponse
 from kvnode.protocol.raft.role import Role
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK, replay
-from kvnode.shard.pending_rows import LOCAL
+from kvnode.shard.pending_rows import LOCAL, encode_rows
 from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.ready import DurablePosition, Ready, Reply
 from kvnode.shard.replica import Replica
@@ -286,7 +286,7 @@ class PureCluster:
         written = len(node.disk.records)
         index = node.replica.before_freeze()
         rows: list[tuple[bytes, bytes | None]] = list(node.table.freeze().items())
-        rows.extend(node.replica.local_rows())
+        rows.extend(encode_rows(node.replica.local_rows()))
         node.disk.store.commit({SHARD: rows})
         node.table.thaw(flushed=True)
         node.replica.on_flushed(index, self.retained)

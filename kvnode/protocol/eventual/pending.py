@@ -171,6 +171,21 @@ class PendingWrites:
             self._hold(queue, write, now)
         queue.durable = queue.held
 
+    def take_over(self, former: PendingWrites) -> None:
+        """Adopt the writes of a removed replica, which must all be on disk. `former` must not be used again.
+
+        This replica must be empty. The effect is that of `restore`, without its work for each write.
+        """
+        self._by_key = former._by_key
+        self.size = former.size
+        for origin, old in former._queues.items():
+            if old.writes:
+                queue = self._queue(origin)
+                queue.writes = old.writes
+                queue.total_bytes = old.total_bytes
+                queue.held = queue.durable = old.writes[-1].sequence
+                self._prove(queue, 0)
+
     def _queue(self, origin: Origin) -> _Queue:
         queue = self._queues.get(origin)
         if queue is None:

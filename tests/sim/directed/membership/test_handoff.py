@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
-from unittest.mock import patch
+from typing import Any
+from unittest.mock import Mock, patch
 
 import pytest
 
 from kvapi.v1 import cluster_pb2, kv_pb2
 from kvclient import AsyncClient
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.row_layout import DATA
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
@@ -143,3 +144,37 @@ async def test_handoff_ends_if_the_only_peer_is_the_origin_of_a_write(
         await asyncio.sleep(5)
     await assert_sum(kv, b"2")
     assert sum(cluster.node(name).core.replica_set.is_empty for name in ("n1", "n2")) == 1
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster()
+async def test_removal_reads_a_backlog_in_steps(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """Reading a full backlog at once would stall the node for longer than an election (invariant 15)."""
+    node = cluster.node("n3")
+    cluster.cut_off("n3")
+    for _ in range(50):
+        await cluster.stub("n3").Increment(INCREMENT, timeout=1)
+    scan = node.env.store.scan
+    steps: list[int] = []
+
+    def scan_and_count(shard: int, start: bytes, *rest: Any) -> Iterator[tuple[bytes, bytes]]:
+        steps.append(0)
+        for row in scan(shard, start, *rest):
+            steps[-1] += row[0].startswith(LOCAL)
+            yield row
+
+    store = Mock(wraps=node.env.store, scan=scan_and_count)  # The simulator's own scans do not count.
+    with (
+        patch.object(node.membership.replica_manager, "store", store),
+        patch.object(node.core.replica_set, "_store", store),
+        patch.object(rules, "APPLY_WORK_MAX", 10),
+    ):
+        remove_replica(cluster, "n3")
+        await asyncio.sleep(5)
+    assert max(steps) <= 10
+    assert sum(steps) == node.replicas[0].pending_writes.size == 50
+    cluster.network.heal()
+    restart(cluster, "n1")  # Its configuration has not changed, so it believes that n3 still has the log.
+    await assert_sum(kv, b"50")
+    await node.storage.flusher.flush()
+    assert not list(node.env.store.scan(0, LOCAL, None))

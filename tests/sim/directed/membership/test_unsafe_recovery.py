@@ -17,7 +17,7 @@ from kvnode.protocol.eventual.write import Write
 from kvnode.protocol.placement.cluster_map import successor, validate_map
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.wal_replay import MAP_RECORD
-from kvnode.shard.pending_rows import PendingWriteRows
+from kvnode.shard.pending_rows import PendingWriteRows, encode_rows
 from kvnode.storage.records import EventualRecord, NodeRecord
 from kvnode.storage.wal import Wal
 from kvnode.types import Origin
@@ -120,7 +120,7 @@ def test_pending_write_is_sequenced_although_its_predecessors_are_lost(is_flushe
         shard = shard_of(b"k", SHARDS)
         writes = [Write(Origin("n1", 1), number, 1, 0, b"k", 1, "", 0, False) for number in (1, 2, 5, 7)]
         if is_flushed:
-            lost.env.store.commit({shard: PendingWriteRows().due(writes)})
+            lost.env.store.commit({shard: encode_rows(PendingWriteRows().due(writes))})
         else:
             log, _ = open_data_dir(lost)
             log.write([EventualRecord(shard, write.encode()) for write in writes])

@@ -371,3 +371,30 @@ def test_writes_are_sent_immediately_while_an_ack_is_awaited() -> None:
     pending.accept(b"k4", b"", 1, 0, 0.0)
     pending.on_durable(ME, 4)
     assert pending.batches_for("b", "a", 10, 10_000, 0.0) == []
+
+
+@pytest.mark.parametrize("applied", [0, 2, 4])
+def test_taking_over_writes_equals_restoring_them_into_an_empty_replica(applied: int) -> None:
+    """The empty replica has not applied what the former one had, so it must not report that as held."""
+    former, restored, successor = new_pending(), new_pending(), new_pending()
+    former.on_batch(batch(1, 2, 3, 4), 0, 0.0)
+    former.on_sequenced(OTHER, applied)
+    former.on_peer_holds("c", OTHER, 4)
+    former.next_to_sequence(sequenced_through(OTHER, applied), 10, 1000)
+    for held in former.writes():
+        restored.restore(held, 0, 0.0)
+    successor.take_over(former)
+
+    def observe(pending: PendingWrites) -> tuple[object, ...]:
+        return (
+            pending.size,
+            pending.held(OTHER),
+            pending.visible_sequence(OTHER),
+            pending.at_key(b"k4"),
+            pending.size_bytes_after({}),
+            pending.has_unproposed,
+            pending.batches_for("c", "", 10, 1000, 1.0),
+            pending.on_batch(batch(1, 4, 5), 0, 1.0),
+        )
+
+    assert observe(successor) == observe(restored)
