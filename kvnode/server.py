@@ -68,7 +68,7 @@ def build_metrics(node: Node, process_collectors: Sequence[collectors.Collector]
         partial(collectors.collect_requests, lambda: serving.kv.in_flight, node.core.telemetry.recorder),
         partial(
             collectors.collect_queues,
-            node.replicas,
+            node.core.replica_set.stored,
             serving.local.locks,
             serving.router,
             serving.two_phase.coordinators,
@@ -147,6 +147,9 @@ def build_cluster_service(node: Node, authenticator: Authenticator, metrics: Met
             controller=node.membership.controller,
             changes=_map_change_client(node),
             router=serving.router,
+            me=node.me.node,
+            detector=core.detector,
+            stored_shards=core.replica_set.stored,
             list_members=topology.list_members,
         ),
         transactions=TransactionAdmin(

@@ -258,7 +258,15 @@ def build_storage(
         compaction=Compaction(driver, env.disk, env.store, env.store_worker, space, flusher, sweeper, pacer),
         shard_gc=ShardGc(driver, core.detector, space, prefetcher, env.store.corrupt_shards),
         clock_bound=ClockBoundWriter(core.clock, driver, event_log),
-        status=NodeStatus(replica_set.serving, env.store, driver, space, ticks, core.detector.degradation),
+        status=NodeStatus(
+            replica_set.serving,
+            replica_set.stored,
+            env.store,
+            driver,
+            space,
+            ticks,
+            core.detector.degradation,
+        ),
     )
 
 

@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 
 from kvapi.v1 import cluster_pb2, members_pb2, message_pb2
 from kvcommon.member_names import node_of
 from kvnode import cluster_version
 from kvnode.errors import NoLeader, OutcomeUnknown
-from kvnode.membership.controller import ClusterMapController
+from kvnode.membership.controller import ACTIVE, RECOVERING, ClusterMapController
 from kvnode.protocol.failure_detection import FailureDetector
-from kvnode.protocol.placement.cluster_map import held_by, names_in, wanted
+from kvnode.protocol.placement.cluster_map import HOLDS, held_by, names_in, wanted
 from kvnode.protocol.placement.rebalancer import next_moves
 from kvnode.protocol.placement.zones import zone_warnings
 from kvnode.protocol.two_phase_commit.messages import InDoubt, NotSent
 from kvnode.routing.router import Router
 from kvnode.security.principal import CALLER
-from kvnode.types import NodeName, Seconds
+from kvnode.types import NodeName, Seconds, Shard
 
 CHANGE_TIMEOUT: Seconds = 4.0
 """The time for which a change request keeps trying to reach the leader of shard 0."""
@@ -74,6 +74,9 @@ class MembersAdmin:
     controller: ClusterMapController
     changes: MapChangeClient
     router: Router
+    me: NodeName
+    detector: FailureDetector
+    stored_shards: Container[Shard]
     list_members: Callable[[], Sequence[cluster_pb2.Member]]
 
     async def change(self, request: cluster_pb2.ChangeMembersRequest) -> cluster_pb2.ChangeMembersResponse:
@@ -106,6 +109,7 @@ class MembersAdmin:
                 (entry.shards if is_hosted else entry.arriving).append(number)
                 if member.name not in names_in(wanted(placement)):
                     entry.leaving.append(number)
+            entry.leaving.extend(self._handoffs(member))
             entry.leads.extend(number for number, name in enumerate(leaders) if name == member.name)
             if not member.uid:
                 entry.waits_for = "it was added but has not joined yet: start it"
@@ -126,6 +130,18 @@ class MembersAdmin:
                 waits_for=f"its data directory is empty, and it is waiting to join: {command}",
             )
         return response
+
+    def _handoffs(self, member: members_pb2.MapMember) -> list[Shard]:
+        """Return the shards that have left a running, draining member, which has not deleted them yet."""
+        cluster_map = self.controller.map
+        is_running = self.detector.state(member.name) in (ACTIVE, RECOVERING)
+        if member.plan == HOLDS or not is_running:
+            return []
+        held = held_by(cluster_map, member.name)
+        others = [shard for shard in range(len(cluster_map.shards)) if shard not in held]
+        if member.name == self.me:
+            return [shard for shard in others if shard in self.stored_shards]
+        return [shard for shard in others if member.name in self.detector.peers_storing(shard)]
 
 
 def _moving(cluster_map: members_pb2.ClusterMap) -> int:

@@ -14,7 +14,7 @@ from kvnode import rules
 from kvnode.errors import InvalidRequest
 from kvnode.peer.header import PeerHeaders
 from kvnode.protocol.failure_detection import FailureDetector
-from kvnode.protocol.placement.cluster_map import ClusterMap
+from kvnode.protocol.placement.cluster_map import REMOVE, ClusterMap
 from kvnode.protocol.placement.zones import zone_warnings
 from kvnode.routing.router import Router
 from kvnode.routing.shard_map import ShardMap
@@ -115,7 +115,10 @@ class TopologyHandlers:
 
     def _member(self, name: NodeName, **fields: Any) -> cluster_pb2.Member:
         member = cluster_pb2.Member(name=name, address=self.shard_map.address(name), **fields)
-        member.cordoned = any(other.cordoned and other.name == name for other in self.cluster_map().members)
+        member.cordoned = any(
+            other.cordoned and other.name == name and other.plan != REMOVE
+            for other in self.cluster_map().members
+        )
         if member.state not in (NODE_STATE_FAILED, NODE_STATE_INACTIVE):
             report = self.detector.degradation.report_of(name)
             member.degraded = report.degraded

@@ -200,8 +200,18 @@ class ClusterMapController(Subsystem):
         names = [member.name for member in self.map.members]
         return [name for name in names if name == self.headers.me or self.detector.state(name) in serving]
 
+    def _awaited_members(self) -> list[NodeName]:
+        """Return the members that are down, and whose removal waits for their eventual writes."""
+        live = self._live_members()
+        return [m.name for m in self.map.members if changes.awaits_handoff(m) and m.name not in live]
+
     def wait_reason(self) -> str:
-        """Describe what blocks shard moves. Return "" if nothing does, or if this node is not the leader."""
+        """Describe what blocks a removal or, on the leader, shard moves. Return "" if nothing does."""
+        if awaited := self._awaited_members():
+            return (
+                f"{awaited[0]} stopped answering during its removal, and may have the only copy of eventual "
+                f"writes: start it, or give them up with kvctl node remove {awaited[0]} --lost"
+            )
         if not self._is_leader:
             return ""
         healthy = self._healthy_members()
@@ -329,7 +339,7 @@ class ClusterMapController(Subsystem):
 
     def _remove_dead_members(self) -> None:
         for name in changes.removable_members(self.map):
-            if name not in self._live_members():
+            if name not in self._live_members() and name not in self._awaited_members():
                 self._start_change(f"forget {name}", self._change(partial(changes.departed, name=name)))
 
     # ---- changing the map ----------------------------------------------------------------------------------

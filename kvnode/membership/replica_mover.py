@@ -33,6 +33,13 @@ class ReplicaMover(Subsystem):
     _transfer_at: dict[Shard, Seconds] = field(default_factory=dict, init=False)
     """The earliest time of each shard's next transfer. Writes wait during one, so they need a pause."""
 
+    def on_cluster_map(self, cluster_map: members_pb2.ClusterMap) -> None:
+        """Probe the learners of moving shards. An earlier map may have made them delete their replicas."""
+        for shard, replica in self.replica_set.replicas.items():
+            if replica.is_leader and cluster_map.shards[shard].HasField("next"):
+                leader.probe_learners(replica.raft)
+                self.driver.wake(shard)
+
     def tick(self) -> None:
         """Take the next step of each move. Reports are repeated until the cluster map reflects them."""
         cluster_map = self.controller.map

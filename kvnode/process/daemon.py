@@ -358,11 +358,15 @@ class Process:
         replicas = self._node.core.replica_set.stored.values()
         if pending := sum(replica.pending_writes.size for replica in replicas):
             logger.warning(
-                "the handoff has not ended; eventual writes that only this node has are lost", pending=pending
+                "this node was removed from the cluster before its handoff ended; "
+                "the cluster has lost the eventual writes that only this node has",
+                pending=pending,
             )
-        logger.warning(
-            "this node was removed from the cluster and has no replicas; its data directory may be deleted"
-        )
+        else:
+            logger.warning(
+                "this node was removed from the cluster and has no replicas; "
+                "its data directory may be deleted"
+            )
         self._end(OK)
 
     def _open_environment(self) -> Environment:

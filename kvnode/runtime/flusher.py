@@ -127,6 +127,8 @@ class Flusher(Subsystem):
         """The number of rows in the transaction that the store thread is committing, or is about to."""
         self._tasks = BackgroundTasks(self._driver.loop, self._driver.fatal)
         self._flush_task: asyncio.Task[None] | None = None
+        self._fatal_error: BaseException | None = None
+        """The error of a flush that has left the tables frozen. Later flushes raise it too."""
         self._space_task: asyncio.Task[None] | None = None
 
     @property
@@ -229,6 +231,8 @@ class Flusher(Subsystem):
             False if there was no space. The WAL then keeps everything, and writes that add data are rejected.
         """
         async with self.lock:
+            if self._fatal_error is not None:
+                raise self._fatal_error
             began = self._driver.loop.time()
             segment = self._log.active_segment
             self._log_size_bytes = self._log.size_bytes
@@ -268,6 +272,7 @@ class Flusher(Subsystem):
                     failure = str(error)
                     continue  # The deletes of the other shards may make room for this part.
                 except BaseException as error:
+                    self._fatal_error = error
                     self._driver.fatal(error)
                     raise
                 finally:

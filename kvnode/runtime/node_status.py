@@ -20,6 +20,7 @@ class NodeStatus:
     """The node's own view of its health, which heartbeats, gossip and the status API report."""
 
     _serving: Mapping[Shard, Replica]
+    _stored: Mapping[Shard, Replica]
     _store: Store
     _driver: Driver
     _space: Space
@@ -68,4 +69,5 @@ class NodeStatus:
             disk_wait_ms=int(self._driver.disk_wait * 1000),
             space=self._space.report,
             delays=self._degradation.report,
+            stored_shards=list(self._stored),
         )

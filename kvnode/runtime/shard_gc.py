@@ -91,7 +91,7 @@ class ShardGc(Subsystem):
                     return
                 live = [
                     name
-                    for name in replica.raft.progress
+                    for name in (*replica.raft.progress, *self._detector.peers_storing(shard))
                     if self._detector.state(name) != NODE_STATE_FAILED and not space.blocks_gc(name)
                 ]
                 with suppress(CorruptRow):  # Skip the shard until it is repaired.

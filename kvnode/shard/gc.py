@@ -45,12 +45,15 @@ def due(
 ) -> list[replication_pb2.Command]:
     """Return the garbage collection commands to propose, without timestamps.
 
+    `live` names the live nodes that have a replica, including a removed one that still hands off its writes.
     If `waits_for_pending` is False, the commands may cause pending eventual writes to be superseded.
     """
     commands = []
     if machine.rows.tombstones:
         followers = [p for peer, p in raft.progress.items() if peer in live]
         floors = [min(p.applied, _report(p).base_min) for p in followers]
+        # A removed replica gets no appends, so it cannot report how old its pending writes are.
+        floors += [0 for name in live if name != raft.me and name not in raft.progress]
         up_to = min(
             [holder.own_floor(machine.applied), machine.eventual.blocked.floor(machine.applied), *floors]
         )

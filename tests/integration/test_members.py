@@ -161,7 +161,7 @@ def test_node_that_died_while_joining_can_be_removed(filled: Playground) -> None
     kvctl(filled, "node", "add", f"{name}={filled.node(name).address}")
     filled.start(name, expect_join=True)
     filled.kill(name)
-    kvctl(filled, "node", "remove", name, "--wait")
+    kvctl(filled, "node", "remove", name, "--lost", "--wait")
     assert [node["member"]["name"] for node in wait_for_rebalance(filled)["nodes"]] == ["n1", "n2", "n3"]
     with contextlib.suppress(PlaygroundError):
         filled.start(name)

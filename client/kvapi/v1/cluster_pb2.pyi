@@ -538,12 +538,14 @@ class DrainNode(_message.Message):
     def __init__(self, name: _Optional[str] = ..., copies: _Optional[int] = ...) -> None: ...
 
 class RemoveNode(_message.Message):
-    __slots__ = ("name", "copies")
+    __slots__ = ("name", "copies", "lost")
     NAME_FIELD_NUMBER: _ClassVar[int]
     COPIES_FIELD_NUMBER: _ClassVar[int]
+    LOST_FIELD_NUMBER: _ClassVar[int]
     name: str
     copies: int
-    def __init__(self, name: _Optional[str] = ..., copies: _Optional[int] = ...) -> None: ...
+    lost: bool
+    def __init__(self, name: _Optional[str] = ..., copies: _Optional[int] = ..., lost: bool = ...) -> None: ...
 
 class CordonNode(_message.Message):
     __slots__ = ("name", "cordoned")

@@ -8,18 +8,20 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Progress(_message.Message):
-    __slots__ = ("event_loop", "disk", "disk_wait_ms", "space", "delays")
+    __slots__ = ("event_loop", "disk", "disk_wait_ms", "space", "delays", "stored_shards")
     EVENT_LOOP_FIELD_NUMBER: _ClassVar[int]
     DISK_FIELD_NUMBER: _ClassVar[int]
     DISK_WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     SPACE_FIELD_NUMBER: _ClassVar[int]
     DELAYS_FIELD_NUMBER: _ClassVar[int]
+    STORED_SHARDS_FIELD_NUMBER: _ClassVar[int]
     event_loop: int
     disk: int
     disk_wait_ms: int
     space: SpaceReport
     delays: DelayReport
-    def __init__(self, event_loop: _Optional[int] = ..., disk: _Optional[int] = ..., disk_wait_ms: _Optional[int] = ..., space: _Optional[_Union[SpaceReport, _Mapping]] = ..., delays: _Optional[_Union[DelayReport, _Mapping]] = ...) -> None: ...
+    stored_shards: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, event_loop: _Optional[int] = ..., disk: _Optional[int] = ..., disk_wait_ms: _Optional[int] = ..., space: _Optional[_Union[SpaceReport, _Mapping]] = ..., delays: _Optional[_Union[DelayReport, _Mapping]] = ..., stored_shards: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class DelayReport(_message.Message):
     __slots__ = ("disk_us", "event_loop_us", "network_us", "degraded", "recently_degraded")

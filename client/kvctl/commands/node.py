@@ -178,7 +178,9 @@ def _matches(node: cluster_pb2.NodeShards, name: str) -> bool:
 
 
 def _is_drained(name: str) -> Predicate:
-    return lambda current: not any(node.shards for node in current.nodes if _matches(node, name))
+    return lambda current: (
+        not any(node.shards or node.leaving for node in current.nodes if _matches(node, name))
+    )
 
 
 def _is_gone(name: str) -> Predicate:
@@ -345,12 +347,18 @@ def remove(
     node: NodeArgument,
     replication_factor: ReplicationFactorOption = 0,
     wait: WaitOption = False,
+    lost: Annotated[
+        bool, typer.Option("--lost", help="Do not wait for a node that has stopped during its removal.")
+    ] = False,
 ) -> Results:
     """Move all replicas off a node and remove it from the cluster.
 
-    The node may be up or down. A running node shuts down when it has been removed.
+    A running node hands off its eventual writes, and shuts down when it has been removed. If you remove a
+    node that is down, the eventual writes that only it has are lost.
     """
-    return _change(context, wait, _is_gone(node), remove={"name": node, "copies": replication_factor})
+    return _change(
+        context, wait, _is_gone(node), remove={"name": node, "copies": replication_factor, "lost": lost}
+    )
 
 
 @command(group, "sync")

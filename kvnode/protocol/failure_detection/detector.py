@@ -37,7 +37,7 @@ from kvnode.protocol.failure_detection.health import Health
 from kvnode.protocol.failure_detection.phi import ArrivalWindow, deviations_at, phi
 from kvnode.protocol.failure_detection.reachability import Reachability
 from kvnode.protocol.failure_detection.settings import FailureDetectionSettings
-from kvnode.types import NodeName, Seconds
+from kvnode.types import NodeName, Seconds, Shard
 
 INTERVALS_KEPT: Final = 100
 """The intervals kept per peer. At two arrivals per 100 ms, an outlier is forgotten within 5 to 10 s."""
@@ -366,6 +366,10 @@ class FailureDetector:
         if known is None or known.health.reason:
             return False
         return not self.reachability.links[peer].avoids_leading and not self._cannot_call(peer)
+
+    def peers_storing(self, shard: Shard) -> list[NodeName]:
+        """Return the peers that last reported a replica of the shard, which may be a removed one."""
+        return [name for name, known in self._peers.items() if shard in known.health.stored_shards]
 
     def is_silent(self, peer: NodeName) -> bool:
         """Return True if this node's calls to the peer probably get no response."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvapi.v1.failure_detection_pb2 import Progress
-from kvnode.types import Seconds
+from kvnode.types import Seconds, Shard
 
 DISK_WAIT_MS_MAX: Final = 1_000
 """Far above a busy disk's fdatasync, which rarely takes hundreds of ms, and below the maximum election
@@ -34,9 +34,11 @@ class Health:
         self._disk = -1
         self.reason = ""
         """The reason why the peer is unhealthy, or empty if it is healthy."""
+        self.stored_shards: list[Shard] = []
 
     def on_progress(self, progress: Progress, now: Seconds) -> None:
         """Evaluate a progress report. A report that arrives out of order counts as no progress."""
+        self.stored_shards = list(progress.stored_shards)
         disk_moved = progress.disk > self._disk
         self._disk = max(self._disk, progress.disk)
         event_loop_wait_ms = self._event_loop_wait_ms(progress.event_loop, now)

@@ -90,7 +90,7 @@ def _decide(
     if kind == "drain":
         return _drain_or_remove(cluster_map, request.drain.name, request.drain.copies, DRAIN, view)
     if kind == "remove":
-        return _drain_or_remove(cluster_map, request.remove.name, request.remove.copies, REMOVE, view)
+        return _remove(cluster_map, request.remove, view)
     if kind == "copies":
         return _set_replication_factor(cluster_map, request.copies)
     if kind == "finish_upgrade":
@@ -195,6 +195,14 @@ def removable_members(cluster_map: ClusterMap) -> list[NodeName]:
     ]
 
 
+def awaits_handoff(member: members_pb2.MapMember) -> bool:
+    """Return True if the member's removal needs its own report, even while it is down.
+
+    The removal of a running member cordons it. As during maintenance, the cluster expects it to return.
+    """
+    return member.plan == REMOVE and member.cordoned
+
+
 def departed(cluster_map: ClusterMap, name: NodeName) -> ClusterMap:
     """Return the map without a removable member, or the same map if the member is not removable."""
     if name not in removable_members(cluster_map):
@@ -270,6 +278,8 @@ def _replace(cluster_map: ClusterMap, replace: cluster_pb2.ReplaceNode, view: Li
         return MapUpdate(cluster_map, f"{former[-1].name} is already being replaced")
     if lost.name in view.live:
         raise ChangeRefused(f"{lost.name} is running and has its data: drain it instead")
+    if awaits_handoff(lost):
+        return _abandon_handoff(cluster_map, lost.name)
     if lost.plan == REMOVE:
         return MapUpdate(cluster_map, f"{lost.name} is already being replaced")
     by = "" if replace.by == node_of(lost.name) else replace.by
@@ -299,13 +309,35 @@ def _replace(cluster_map: ClusterMap, replace: cluster_pb2.ReplaceNode, view: Li
     return MapUpdate(next_map, message)
 
 
+def _remove(cluster_map: ClusterMap, remove: cluster_pb2.RemoveNode, view: LivenessView) -> MapUpdate:
+    """Plan a removal. Only an operator may give up a member's pending eventual writes (invariant 11)."""
+    member = _require_member(cluster_map, "name", remove.name)
+    if awaits_handoff(member) and remove.lost:
+        return _abandon_handoff(cluster_map, member.name)
+    update = _drain_or_remove(cluster_map, remove.name, remove.copies, REMOVE, view)
+    if member.plan == REMOVE or not member.uid:
+        return update
+    if member.name in view.live:
+        _set_plan(update.map, member.name, REMOVE, is_awaited=not remove.lost)
+        return update
+    warning = f"{node_of(member.name)} does not answer: any eventual writes that only it has are lost"
+    return update._replace(warnings=(warning,))
+
+
+def _abandon_handoff(cluster_map: ClusterMap, name: NodeName) -> MapUpdate:
+    next_map = successor(cluster_map)
+    _set_plan(next_map, name, REMOVE)
+    return MapUpdate(next_map, f"{name} will be removed, even if it has not handed off its eventual writes")
+
+
 def _drain_or_remove(
     cluster_map: ClusterMap, name: str, wanted: int, plan: cluster_pb2.MemberPlan, view: LivenessView
 ) -> MapUpdate:
     member = _require_member(cluster_map, "name", name)
     if member.plan in (plan, REMOVE):
         what = "removed" if member.plan == REMOVE else "drained"
-        state = f"already being {what}" if held_by(cluster_map, member.name) else what
+        is_unfinished = held_by(cluster_map, member.name) or awaits_handoff(member)
+        state = f"already being {what}" if is_unfinished else what
         return MapUpdate(cluster_map, f"{member.name} is {state}")
     if wanted > limits.ACKS_MAX:
         raise InvalidRequest("copies", f"{wanted}; the replication factor must be 1 to {limits.ACKS_MAX}")
@@ -332,6 +364,8 @@ def _drain_or_remove(
 
 def _cordon(cluster_map: ClusterMap, cordon: cluster_pb2.CordonNode) -> MapUpdate:
     member = _require_member(cluster_map, "cordon.name", cordon.name)
+    if member.plan == REMOVE:
+        return MapUpdate(cluster_map, f"{member.name} is being removed")
     if member.cordoned == cordon.cordoned:
         return MapUpdate(cluster_map, f"{member.name} is {'already' if cordon.cordoned else 'not'} cordoned")
     next_map = successor(cluster_map)
@@ -389,8 +423,13 @@ def _finish_upgrade(cluster_map: ClusterMap, version_max: int) -> MapUpdate:
     )
 
 
-def _set_plan(next_map: ClusterMap, name: NodeName, plan: cluster_pb2.MemberPlan) -> None:
-    next(member for member in next_map.members if member.name == name).plan = plan
+def _set_plan(
+    next_map: ClusterMap, name: NodeName, plan: cluster_pb2.MemberPlan, *, is_awaited: bool = False
+) -> None:
+    member = next(other for other in next_map.members if other.name == name)
+    member.plan = plan
+    if plan == REMOVE:
+        member.cordoned = is_awaited
 
 
 def _require_member(cluster_map: ClusterMap, field: str, name: str) -> members_pb2.MapMember:

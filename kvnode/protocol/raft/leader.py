@@ -318,6 +318,11 @@ def on_append_result(r: Raft, peer: NodeName, result: ShardAppendResult, now: Se
         _send_snapshot(r, peer, progress, "the follower has no space for the entries")
     elif result.out_of_space:
         _probe_later(r, progress, now + r.settings.probe_retry)
+    elif progress.mode is not Mode.SNAPSHOT and result.hint_index == 0 < result.index == progress.match:
+        # The shard left the node and returned, and this leader never removed it. If the rejection is merely
+        # late, the probe succeeds.
+        progress.forget_log()
+        r.append_wanted[peer] = None
     elif _needs_resend(progress, result.index):
         # Back up a whole term at a time (section 3.5).
         index = result.hint_index
@@ -588,6 +593,15 @@ def maybe_rebalance(r: Raft, preferred: NodeName, now: Seconds) -> None:
     elif now - r.preferred_healthy_since >= r.settings.rebalance_after and r.transfer is None:
         r.preferred_healthy_since = None
         start_transfer(r, preferred, now)
+
+
+def probe_learners(r: Raft) -> None:
+    """Make each learner confirm its log before it counts as caught up again."""
+    for name in r.configuration.learners:
+        progress = r.progress.get(name)
+        if progress is not None and progress.mode is Mode.REPLICATE:
+            progress.probe(progress.match + 1)
+            r.append_wanted[name] = None
 
 
 def is_caught_up(r: Raft, peer: NodeName) -> bool:

@@ -24,7 +24,7 @@ class Mode(enum.Enum):
 
 @dataclass(slots=True)
 class Progress:
-    """The progress of one follower. `match < next` always holds, and `match` only grows within a term."""
+    """The progress of one follower. `match < next` always holds, and only `forget_log` lowers `match`."""
 
     next: Index
     match: Index = 0
@@ -68,6 +68,12 @@ class Progress:
         self.next = max(next_index, self.match + 1)
         self.waiting = False
         self.retry_at = 0.0
+
+    def forget_log(self) -> None:
+        """Discard what the follower has acknowledged, and repeat the last probe."""
+        self.match = self.applied = self.heartbeat_commit = 0
+        self.window_ends = []
+        self.probe(self.next)
 
     def on_success(self, index: Index) -> bool:
         """Record that the follower durably matches up to `index`. Return True if `match` advanced."""

@@ -147,6 +147,7 @@ MUTANTS = (
             Change(
                 FLUSHER,
                 "except BaseException as error:\n"
+                "                    self._fatal_error = error\n"
                 "                    self._driver.fatal(error)\n                    raise\n",
                 "except Exception:\n                    pass\n",
             ),

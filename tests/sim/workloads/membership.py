@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from kvapi.v1 import cluster_pb2, members_pb2
 from kvnode.errors import KvnodeError
 from kvnode.invariant import InvariantViolated
-from kvnode.protocol.placement.changes import DRAIN
+from kvnode.protocol.placement.changes import DRAIN, awaits_handoff
 from kvnode.protocol.placement.cluster_map import ClusterMap, replicas_of
 from kvnode.protocol.two_phase_commit.messages import NotSent
 from tests.sim.named_crash_points import PowerCut
@@ -125,7 +125,10 @@ class Operators:
             self.world.loop.create_task(self._start_after_removal(sim), name=f"{sim.name} comes back")
 
     async def _start_after_removal(self, sim: SimNode) -> None:
+        request = cluster_pb2.ChangeMembersRequest(remove=cluster_pb2.RemoveNode(name=sim.name, lost=True))
         while self._is_running() and any(member.name == sim.name for member in self._members()):
+            if any(member.name == sim.name and awaits_handoff(member) for member in self._members()):
+                await self.ask(request)
             await self.world.sleep(0.5)
         if self._is_running():
             sim.start()

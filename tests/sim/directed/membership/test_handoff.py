@@ -13,10 +13,12 @@ import pytest
 from kvapi.v1 import cluster_pb2, kv_pb2
 from kvclient import AsyncClient
 from kvnode import limits, rules
+from kvnode.protocol.eventual.pending import PendingWrites
 from kvnode.shard.pending_rows import LOCAL
-from kvnode.shard.row_layout import DATA
+from kvnode.shard.row_layout import DATA, after_prefix
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.workloads.membership import Operators
+from tests.support.node_services import cluster_service
 
 INCREMENT = kv_pb2.IncrementRequest(key=b"sum", by=1, consistency=kv_pb2.CONSISTENCY_EVENTUAL)
 
@@ -174,7 +176,85 @@ async def test_removal_reads_a_backlog_in_steps(cluster: SimulatedCluster, kv: A
     assert max(steps) <= 10
     assert sum(steps) == node.replicas[0].pending_writes.size == 50
     cluster.network.heal()
-    restart(cluster, "n1")  # Its configuration has not changed, so it believes that n3 still has the log.
     await assert_sum(kv, b"50")
     await node.storage.flusher.flush()
-    assert not list(node.env.store.scan(0, LOCAL, None))
+    assert not list(node.env.store.scan(0, LOCAL, after_prefix(LOCAL)))
+
+
+@asynccontextmanager
+async def removed_with_the_only_copy(cluster: SimulatedCluster) -> AsyncIterator[str]:
+    """Yield a node that is being removed. Its peers accept its put of "sum" only after the block."""
+    name = next(
+        name for name in cluster.nodes if cluster.node(name).replicas and name != cluster.leader().name
+    )
+    with patch.object(PendingWrites, "on_batch", return_value=[]):
+        put = kv_pb2.PutRequest(key=b"sum", value=b"1", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
+        await cluster.stub(name).Put(put, timeout=1)
+        await remove(cluster, name)
+        await cluster.until(lambda: not cluster.node(name).replicas)
+        yield name
+
+
+async def remove(cluster: SimulatedCluster, name: str, **options: Any) -> None:
+    request = cluster_pb2.ChangeMembersRequest(remove=cluster_pb2.RemoveNode(name=name, **options))
+    assert await Operators(cluster, lambda: True).ask(request)
+
+
+async def list_nodes(cluster: SimulatedCluster, through: str = "") -> cluster_pb2.NodesResponse:
+    node = cluster.node(through or cluster.leader().name)
+    return await cluster_service(node).members.nodes(cluster_pb2.NodesRequest())
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster(nodes=4)
+async def test_node_that_restarts_during_its_removal_finishes_its_handoff(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    async with removed_with_the_only_copy(cluster) as name:
+        cluster.nodes[name].lose_power()
+        await asyncio.sleep(5)
+        await remove(cluster, name)  # A repeated request must not give up the writes.
+        await asyncio.sleep(5)
+        assert f"kvctl node remove {name} --lost" in (await list_nodes(cluster)).waits_for
+        cluster.nodes[name].start()
+    await assert_sum(kv, b"1")
+    assert len((await list_nodes(cluster)).nodes) == 3
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster(nodes=4)
+async def test_removal_of_a_dead_node_ends_once_it_is_declared_lost(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    async with removed_with_the_only_copy(cluster) as name:
+        cluster.nodes[name].lose_power()
+        await remove(cluster, name, lost=True)
+        await asyncio.sleep(5)
+        assert len((await list_nodes(cluster)).nodes) == 3
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster(nodes=4)
+async def test_tombstones_are_kept_until_a_handoff_ends(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """Collecting the tombstone of any key would supersede the pending put."""
+    async with removed_with_the_only_copy(cluster):
+        await kv.put("unrelated", "v")
+        await kv.delete("unrelated")
+        await asyncio.sleep(5)
+    await assert_sum(kv, b"1")
+    assert not cluster.node(cluster.leader().name).replicas[0].machine.rows.tombstones
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster(nodes=4)
+async def test_shard_is_listed_as_leaving_until_its_handoff_ends(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    async def leaving() -> list[list[str]]:
+        await asyncio.sleep(5)
+        lists = [await list_nodes(cluster, through) for through in cluster.nodes]
+        return [[node.member.name for node in each.nodes if node.leaving] for each in lists]
+
+    async with drained_with_pending_write(cluster) as name:
+        assert await leaving() == [[name]] * 4
+    assert await leaving() == [[]] * 4

@@ -10,16 +10,18 @@ from unittest.mock import patch
 
 import pytest
 
-from kvapi.v1 import kv_pb2
+from kvapi.v1 import cluster_pb2, kv_pb2
 from kvapi.v1.backup_pb2 import BeginBackupRequest
 from kvclient import AsyncClient, Put
 from kvnode.errors import NoLeader, Unavailable
+from kvnode.protocol.placement.cluster_map import successor
+from kvnode.protocol.raft import leader
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.row_layout import META
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.workloads.backups import backup_stub, read_backup
 from tests.sim.workloads.txn import spread
-from tests.support.node_services import dispatch
+from tests.support.node_services import cluster_service, dispatch
 
 
 @on_simulated_cluster()
@@ -204,3 +206,38 @@ async def test_eventual_write_reports_the_acks_that_its_readded_replica_received
     # The acknowledgements of a later write cover the first one too.
     await dispatch(node.kv, put, RequestContext(cluster.loop.now + 60))
     assert (await waiting).acks == 3
+
+
+@on_simulated_cluster()
+async def test_leader_refills_a_replica_that_returned_without_its_knowledge(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """A leader that skips a cluster map never removes the replica, and remembers what it acknowledged."""
+    node = cluster.node("n3")
+    await kv.put("before", "v")
+    await asyncio.sleep(1)
+    node.membership.replica_manager.remove_replica(0)
+    await cluster.until(lambda: 0 in node.replicas)
+    await kv.put("after", "v")
+    await asyncio.sleep(2)
+    assert node.replicas[0].applied == cluster.node("n1").replicas[0].applied
+
+
+@on_simulated_cluster(nodes=2, shards=2)
+async def test_learner_is_not_promoted_for_a_log_that_it_has_deleted(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The learner's deletion and the leader's next map arrive at the same time."""
+    await cluster_service(cluster.node("n1")).members.change(cluster_pb2.ChangeMembersRequest(copies=3))
+    await asyncio.sleep(5)
+    node = cluster.node(cluster.leader(1).name)
+    raft = node.replicas[1].raft
+    (learner,) = raft.configuration.learners
+    assert leader.is_caught_up(raft, learner)
+    cluster.cut_off(learner)
+    cluster.node(learner).membership.replica_manager.remove_replica(1)
+    moving = successor(node.map)
+    moving.shards[1].next.voters.extend([raft.me, learner])
+    node.membership.controller.adopt(moving)
+    await asyncio.sleep(0.2)
+    assert learner not in raft.voters

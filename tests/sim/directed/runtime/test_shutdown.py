@@ -8,8 +8,11 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
+from kvclient import AsyncClient
 from kvnode.node import Node
 from kvnode.shard.row_layout import DATA
+from kvnode.storage.disk import DiskFailed
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.support.in_memory_cluster import SHARDS, InMemoryCluster, on_in_memory_cluster
 
 
@@ -96,3 +99,14 @@ async def test_stop_is_clean_although_peer_connections_do_not_close(
     ended.set()
     nodes.cut_off.clear()
     del nodes.nodes["n1"]
+
+
+@on_simulated_cluster()
+async def test_flush_after_a_failed_one_reports_the_failure_of_the_disk(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The tables are still frozen, which must not be reported as a violated invariant."""
+    flusher = cluster.node("n3").storage.flusher
+    cluster.nodes["n3"].store.fail_next_commit()
+    errors = await asyncio.gather(flusher.flush(), flusher.flush(), return_exceptions=True)
+    assert [type(error) for error in errors] == [DiskFailed, DiskFailed]

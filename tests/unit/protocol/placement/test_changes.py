@@ -17,6 +17,7 @@ from kvnode.protocol.placement.changes import (
     JoinCandidate,
     LivenessView,
     admitted,
+    awaits_handoff,
     decide,
     departed,
     moved,
@@ -378,7 +379,7 @@ def test_node_stays_cordoned_when_its_disk_is_replaced() -> None:
         cluster(3), Request(cordon=cluster_pb2.CordonNode(name="n3", cordoned=True)), view()
     ).map
     replaced = decide(cordoned, replace("n3"), view(down=["n3"], waiting=["n3"])).map
-    assert [member.name for member in replaced.members if member.cordoned] == ["n3", "n3~2"]
+    assert [member.name for member in replaced.members if member.cordoned] == ["n3~2"]
 
 
 def test_unknown_leader_zone_is_rejected_with_the_known_zones() -> None:
@@ -395,3 +396,27 @@ def test_report_about_an_older_map_changes_nothing(is_abandoned: bool) -> None:
     assert not reported(before, report).shards[0].HasField("next")
     later = successor(before)
     assert reported(later, report) is later
+
+
+@pytest.mark.parametrize(
+    ("later", "is_awaited"),
+    [
+        (remove("n4"), True),
+        (drain("n4"), True),
+        (Request(cordon={"name": "n4", "cordoned": False}), True),
+        (Request(remove={"name": "n4", "lost": True}), False),
+        (replace("n4"), False),
+    ],
+)
+def test_removal_awaits_a_stopped_node_until_it_is_declared_lost(later: Request, is_awaited: bool) -> None:
+    known = decide(cluster(), remove("n4"), view()).map
+    assert awaits_handoff(decide(known, later, view(down=["n4"])).map.members[3]) == is_awaited
+
+
+@pytest.mark.parametrize("is_cordoned", [False, True])
+def test_removal_of_a_node_that_is_down_warns_of_lost_writes(is_cordoned: bool) -> None:
+    known = cluster()
+    known.members[3].cordoned = is_cordoned
+    update = decide(known, remove("n4"), view(down=["n4"]))
+    assert update.warnings == ("n4 does not answer: any eventual writes that only it has are lost",)
+    assert not awaits_handoff(update.map.members[3])
