@@ -12,7 +12,7 @@ from kvnode import cluster_version
 from kvnode.errors import NoLeader, OutcomeUnknown
 from kvnode.membership.controller import ACTIVE, RECOVERING, ClusterMapController
 from kvnode.protocol.failure_detection import FailureDetector
-from kvnode.protocol.placement.cluster_map import HOLDS, held_by, names_in, wanted
+from kvnode.protocol.placement.cluster_map import HOLDS, REMOVE, held_by, names_in, wanted
 from kvnode.protocol.placement.rebalancer import next_moves
 from kvnode.protocol.placement.zones import zone_warnings
 from kvnode.protocol.two_phase_commit.messages import InDoubt, NotSent
@@ -109,7 +109,14 @@ class MembersAdmin:
                 (entry.shards if is_hosted else entry.arriving).append(number)
                 if member.name not in names_in(wanted(placement)):
                     entry.leaving.append(number)
-            entry.leaving.extend(self._handoffs(member))
+            handoffs = self._handoffs(member)
+            if self.detector.state(member.name) in (ACTIVE, RECOVERING):
+                entry.leaving.extend(handoffs)
+            elif handoffs and member.plan != REMOVE:
+                response.warnings.append(
+                    f"{member.name} is down and may have the only copy of eventual writes: "
+                    "start it before you remove it"
+                )
             entry.leads.extend(number for number, name in enumerate(leaders) if name == member.name)
             if not member.uid:
                 entry.waits_for = "it was added but has not joined yet: start it"
@@ -132,10 +139,9 @@ class MembersAdmin:
         return response
 
     def _handoffs(self, member: members_pb2.MapMember) -> list[Shard]:
-        """Return the shards that have left a running, draining member, which has not deleted them yet."""
+        """Return the shards that have left a draining member, which last reported that it stores them."""
         cluster_map = self.controller.map
-        is_running = self.detector.state(member.name) in (ACTIVE, RECOVERING)
-        if member.plan == HOLDS or not is_running:
+        if member.plan == HOLDS:
             return []
         held = held_by(cluster_map, member.name)
         others = [shard for shard in range(len(cluster_map.shards)) if shard not in held]

@@ -23,7 +23,10 @@ from kvnode.shard.keyspace.change_index import limit_memory
 from kvnode.shard.keyspace.deletion import verify_next_step
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_spans import rows_of_step
-from kvnode.types import Shard
+from kvnode.types import NodeName, Seconds, Shard
+
+HANDOFF_SILENCE_MAX: Seconds = 300.0
+"""The time for which tombstones are kept after a node with a removed replica has stopped, as for a reboot."""
 
 
 class StepWaiter:
@@ -89,15 +92,22 @@ class ShardGc(Subsystem):
             if replica.is_leader and (is_due or replica.machine.rows.tombstones > count_max):
                 if space.is_flush_behind():
                     return
-                live = [
-                    name
-                    for name in (*replica.raft.progress, *self._detector.peers_storing(shard))
-                    if self._detector.state(name) != NODE_STATE_FAILED and not space.blocks_gc(name)
-                ]
+                live = [name for name in self._live_peers(replica) if not space.blocks_gc(name)]
                 with suppress(CorruptRow):  # Skip the shard until it is repaired.
                     is_urgent = space.is_full_of_tombstones or self._deletion_needs_gc(replica)
                     replica.maybe_collect(live, count_max, waits_for_pending=not is_urgent)
                 driver.wake(shard)
+
+    def _live_peers(self, replica: Replica) -> list[NodeName]:
+        """Return the followers that have not failed, and the nodes whose removed replicas may hand off."""
+        detector = self._detector
+        followers = replica.raft.progress
+        live = [name for name in followers if detector.state(name) != NODE_STATE_FAILED]
+        for name in detector.peers_storing(replica.shard):
+            silence = self._driver.time() - (detector.last_heard(name) or 0.0)
+            if name not in followers and silence < HANDOFF_SILENCE_MAX:
+                live.append(name)
+        return live
 
     def _continue_deletions(self, shard: Shard) -> None:
         """Propose the next steps. Each step that is applied calls this again, without waiting for a tick."""

@@ -164,7 +164,12 @@ def _change(context: Context, wait: bool, is_done: Predicate, **change: Any) -> 
                     "the change continues in the background; see kvctl node list",
                 )
             time.sleep(POLL_INTERVAL_S)
-    yield Result(parts=[Notice(f"done after {time.monotonic() - began:.1f} s")])
+    warnings = [
+        Notice(warning)
+        for warning in current.warnings
+        if "drain" in change and warning not in response.warnings
+    ]
+    yield Result(parts=[*warnings, Notice(f"done after {time.monotonic() - began:.1f} s")])
 
 
 def _is_settled(name: str) -> Predicate:
@@ -185,6 +190,19 @@ def _is_drained(name: str) -> Predicate:
 
 def _is_gone(name: str) -> Predicate:
     return lambda current: not any(_matches(node, name) for node in current.nodes)
+
+
+def _is_lost_member_gone(name: str) -> Predicate:
+    """Return a predicate like `_is_gone`, which ignores a successor that has the same node name."""
+    from kvapi.v1.cluster_pb2 import MEMBER_PLAN_REMOVE
+
+    return lambda current: (
+        not any(
+            node.plan == MEMBER_PLAN_REMOVE or (node.member.name == name and not node.waits_for)
+            for node in current.nodes
+            if _matches(node, name)
+        )
+    )
 
 
 def _is_replaced(name: str, by: str) -> Predicate:
@@ -356,9 +374,8 @@ def remove(
     A running node hands off its eventual writes, and shuts down when it has been removed. If you remove a
     node that is down, the eventual writes that only it has are lost.
     """
-    return _change(
-        context, wait, _is_gone(node), remove={"name": node, "copies": replication_factor, "lost": lost}
-    )
+    is_done = _is_lost_member_gone(node) if lost else _is_gone(node)
+    return _change(context, wait, is_done, remove={"name": node, "copies": replication_factor, "lost": lost})
 
 
 @command(group, "sync")

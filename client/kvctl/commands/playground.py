@@ -309,7 +309,9 @@ def _leave_cluster(context: Context, playground: Playground, name: str, timeout_
     """Remove a node from the cluster if it is a member, and wait until it has left."""
     try:
         with context.admin() as admin:
-            admin.change_members(remove={"name": name, "lost": playground.node(name).state != "running"})
+            admin.change_members(remove={"name": name})
+            if playground.node(name).state != "running":  # The cluster may not have noticed that yet.
+                admin.change_members(remove={"name": name, "lost": True})
     except CliError as error:
         if error.metadata.get("field") != "name":  # The name is invalid only if it is not a member's.
             raise

@@ -269,23 +269,24 @@ def _invite(
 
 def _replace(cluster_map: ClusterMap, replace: cluster_pb2.ReplaceNode, view: LivenessView) -> MapUpdate:
     lost = _require_member(cluster_map, "replace.name", replace.name)
+    leaving = _leaving_member(cluster_map, replace.name) or lost
+    if leaving.name not in (lost.name, *view.live) and awaits_handoff(leaving):
+        return _abandon_handoff(cluster_map, leaving.name)  # Its replacement is already a member.
     former = [
         other
         for other in cluster_map.members
-        if other.plan == REMOVE and node_of(other.name) == node_of(lost.name)
+        if other.plan == REMOVE and not awaits_handoff(other) and node_of(other.name) == node_of(lost.name)
     ]
     if lost.name in view.live and former:
         return MapUpdate(cluster_map, f"{former[-1].name} is already being replaced")
     if lost.name in view.live:
         raise ChangeRefused(f"{lost.name} is running and has its data: drain it instead")
-    if awaits_handoff(lost):
-        return _abandon_handoff(cluster_map, lost.name)
-    if lost.plan == REMOVE:
+    if lost in former:
         return MapUpdate(cluster_map, f"{lost.name} is already being replaced")
     by = "" if replace.by == node_of(lost.name) else replace.by
     # The exception is a replacement that was itself lost before it received any shard, in which case another
     # empty data directory is waiting.
-    is_lost_again = lost.uid and node_of(lost.name) in view.waiting
+    is_lost_again = awaits_handoff(lost) or (lost.uid and node_of(lost.name) in view.waiting)
     if former and not held_by(cluster_map, lost.name) and not by and not is_lost_again:
         return MapUpdate(cluster_map, f"{former[-1].name} is already being replaced")
     _check_majorities(cluster_map, lost.name, view)
@@ -301,7 +302,7 @@ def _replace(cluster_map: ClusterMap, replace: cluster_pb2.ReplaceNode, view: Li
                 f"{node} is not a member and is not waiting to join: start it, or add it first"
             )
         next_map, name = _invite(cluster_map, node, waiting.address if waiting else lost.address, waiting)
-        next_map.members[-1].cordoned = lost.cordoned and not by
+        next_map.members[-1].cordoned = lost.cordoned and lost.plan != REMOVE and not by
         message = f"{name} replaces {lost.name}"
         if waiting is None:
             message += f": start {node} with an empty data directory"
@@ -312,8 +313,11 @@ def _replace(cluster_map: ClusterMap, replace: cluster_pb2.ReplaceNode, view: Li
 def _remove(cluster_map: ClusterMap, remove: cluster_pb2.RemoveNode, view: LivenessView) -> MapUpdate:
     """Plan a removal. Only an operator may give up a member's pending eventual writes (invariant 11)."""
     member = _require_member(cluster_map, "name", remove.name)
-    if awaits_handoff(member) and remove.lost:
-        return _abandon_handoff(cluster_map, member.name)
+    if remove.lost:
+        if (leaving := _leaving_member(cluster_map, remove.name)) is not None:
+            return _abandon_handoff(cluster_map, leaving.name)
+        if member.name != remove.name:
+            raise ChangeRefused(f"{member.name} is not being removed: to remove it, omit --lost")
     update = _drain_or_remove(cluster_map, remove.name, remove.copies, REMOVE, view)
     if member.plan == REMOVE or not member.uid:
         return update
@@ -322,6 +326,12 @@ def _remove(cluster_map: ClusterMap, remove: cluster_pb2.RemoveNode, view: Liven
         return update
     warning = f"{node_of(member.name)} does not answer: any eventual writes that only it has are lost"
     return update._replace(warnings=(warning,))
+
+
+def _leaving_member(cluster_map: ClusterMap, name: str) -> members_pb2.MapMember | None:
+    """Return the named member that is being removed, even if its node has been added again since."""
+    named = [other for other in cluster_map.members if name in (other.name, node_of(other.name))]
+    return max((other for other in named if other.plan == REMOVE), key=awaits_handoff, default=None)
 
 
 def _abandon_handoff(cluster_map: ClusterMap, name: NodeName) -> MapUpdate:

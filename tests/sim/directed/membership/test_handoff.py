@@ -14,6 +14,7 @@ from kvapi.v1 import cluster_pb2, kv_pb2
 from kvclient import AsyncClient
 from kvnode import limits, rules
 from kvnode.protocol.eventual.pending import PendingWrites
+from kvnode.runtime import shard_gc
 from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.row_layout import DATA, after_prefix
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
@@ -258,3 +259,21 @@ async def test_shard_is_listed_as_leaving_until_its_handoff_ends(
     async with drained_with_pending_write(cluster) as name:
         assert await leaving() == [[name]] * 4
     assert await leaving() == [[]] * 4
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster(nodes=4)
+async def test_tombstones_are_kept_for_a_limited_time_after_a_drained_node_has_stopped(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    async with drained_with_pending_write(cluster) as name:
+        cluster.nodes[name].lose_power()
+    rows = cluster.node(cluster.leader().name).replicas[0].machine.rows
+    with patch.object(shard_gc, "HANDOFF_SILENCE_MAX", 15.0):
+        await kv.put("unrelated", "v")
+        await kv.delete("unrelated")
+        await asyncio.sleep(8)
+        assert rows.tombstones
+        await asyncio.sleep(10)
+        assert not rows.tombstones
+    assert any(f"{name} is down" in warning for warning in (await list_nodes(cluster)).warnings)

@@ -420,3 +420,28 @@ def test_removal_of_a_node_that_is_down_warns_of_lost_writes(is_cordoned: bool) 
     update = decide(known, remove("n4"), view(down=["n4"]))
     assert update.warnings == ("n4 does not answer: any eventual writes that only it has are lost",)
     assert not awaits_handoff(update.map.members[3])
+
+
+@pytest.mark.parametrize("successors", [(), ("n4~2",)], ids=["down", "running"])
+def test_declaring_a_member_lost_never_removes_its_successor(successors: tuple[str, ...]) -> None:
+    lost = Request(remove={"name": "n4", "lost": True})
+    known = decide(cluster(), remove("n4"), view()).map
+    known = decide(known, add("n4"), view(down=["n4"], waiting=["n4"])).map
+    later = LivenessView(frozenset(("n1", "n2", "n3", *successors)), {})
+    assert decide(known, replace("n4"), later).map == decide(known, lost, later).map
+    for _ in range(2):
+        known = decide(known, lost, later).map
+        assert not awaits_handoff(known.members[3])
+        assert plans(known)["n4~2"] != REMOVE
+    del known.members[3]
+    with pytest.raises(ChangeRefused, match="n4~2 is not being removed"):
+        decide(known, lost, later)
+
+
+def test_member_that_lost_its_disk_during_its_removal_can_be_replaced() -> None:
+    known = decide(cluster(), remove("n4"), view()).map
+    known = decide(known, replace("n4"), view(down=["n4"])).map
+    assert [(member.name, member.cordoned) for member in known.members[3:]] == [
+        ("n4", False),
+        ("n4~2", False),
+    ]
