@@ -270,7 +270,7 @@ def _invite(
 def _replace(cluster_map: ClusterMap, replace: cluster_pb2.ReplaceNode, view: LivenessView) -> MapUpdate:
     lost = _require_member(cluster_map, "replace.name", replace.name)
     leaving = _leaving_member(cluster_map, replace.name) or lost
-    if leaving.name not in (lost.name, *view.live) and awaits_handoff(leaving):
+    if leaving.name != lost.name and leaving.name not in view.live and awaits_handoff(leaving):
         return _abandon_handoff(cluster_map, leaving.name)  # Its replacement is already a member.
     former = [
         other
