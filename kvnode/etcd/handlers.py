@@ -101,6 +101,7 @@ class Handlers:
         assert asked is not None
         await self._catch_up(replica, context)
         if asked.keys:
+            await self.work_queue.reserve(context.user, "leases", LISTED_PER_TURN)
             await self._until_deleted(replica, prefix_of(request.keyspace), context)
         keyspace = keyspace_of(replica, request)
         expiry = replica.machine.expiry
@@ -127,16 +128,15 @@ class Handlers:
     async def _keys_of(
         self, replica: Replica, keyspace: Keyspace, lease: int, prefixes: list[bytes], context: RequestContext
     ) -> list[bytes]:
-        """List a lease's keys in parts, as they were when the first part was read (invariant 36)."""
+        """List a lease's keys in parts, as they are now (invariant 36). The caller has the first turn."""
         keys: list[bytes] = []
-        first_revision = 0
+        first_revision = keyspace.info.revision
         start: bytes | None = keyspace.prefix
         while start is not None:
-            await self.work_queue.reserve(context.user, "leases", LISTED_PER_TURN)
-            await self._until_deleted(replica, keyspace.prefix, context)
+            if start != keyspace.prefix:
+                await self.work_queue.reserve(context.user, "leases", LISTED_PER_TURN)
+                await self._until_deleted(replica, keyspace.prefix, context)
             _check_history(replica, keyspace, None)
-            if start == keyspace.prefix:
-                first_revision = keyspace.info.revision
             check_lease_keys(replica.machine.expiry, lease, prefixes)
             start = _add_keys(keys, replica.machine.expiry.keys_of(lease, start), keyspace)
             if len(keys) > limits.KEYSPACE_LEASE_KEYS_LISTED_MAX:

@@ -222,6 +222,25 @@ async def test_list_of_a_lease_has_no_part_of_a_deletion_between_its_turns(
     assert list((await listing).keys) == ([] if change == "compact" else KEYS)
 
 
+@on_simulated_cluster(nodes=1)
+async def test_list_of_a_lease_that_has_waited_for_its_turn_names_the_revision_of_its_keys(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    etcd = await filled(cluster)
+    reserve = WorkQueue.reserve
+
+    async def reserve_late(queue: WorkQueue, user: str, kind: str, work: int) -> None:
+        await asyncio.sleep(0.5 if kind == "leases" else 0)
+        await reserve(queue, user, kind, work)
+
+    monkeypatch.setattr(WorkQueue, "reserve", reserve_late)
+    listing = asyncio.ensure_future(etcd.call("LeaseTimeToLive", ID=7, keys=True))
+    await asyncio.sleep(0.2)
+    revision = await etcd.put(b"new", lease=7)
+    response = await listing
+    assert (b"new" in response.keys) == (response.header.revision >= revision)
+
+
 JSON_RANGE = {"key": "aw==", "range_end": "bA=="}
 """`RANGE` in base64."""
 
