@@ -210,7 +210,7 @@ class ClusterMapController(Subsystem):
         if awaited := self._awaited_members():
             return (
                 f"{awaited[0]} stopped answering during its removal, and may have the only copy of eventual "
-                f"writes: start it, or give them up with kvctl node remove {awaited[0]} --lost"
+                f"writes: start it, or discard them with kvctl node remove {awaited[0]} --lost"
             )
         if not self._is_leader:
             return ""

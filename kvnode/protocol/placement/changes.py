@@ -311,7 +311,7 @@ def _replace(cluster_map: ClusterMap, replace: cluster_pb2.ReplaceNode, view: Li
 
 
 def _remove(cluster_map: ClusterMap, remove: cluster_pb2.RemoveNode, view: LivenessView) -> MapUpdate:
-    """Plan a removal. Only an operator may give up a member's pending eventual writes (invariant 11)."""
+    """Plan a removal. Only an operator may discard a member's pending eventual writes (invariant 11)."""
     member = _require_member(cluster_map, "name", remove.name)
     if remove.lost:
         if (leaving := _leaving_member(cluster_map, remove.name)) is not None:

@@ -214,7 +214,7 @@ async def test_node_that_restarts_during_its_removal_finishes_its_handoff(
     async with removed_with_the_only_copy(cluster) as name:
         cluster.nodes[name].lose_power()
         await asyncio.sleep(5)
-        await remove(cluster, name)  # A repeated request must not give up the writes.
+        await remove(cluster, name)  # A repeated request must not discard the writes.
         await asyncio.sleep(5)
         assert f"kvctl node remove {name} --lost" in (await list_nodes(cluster)).waits_for
         cluster.nodes[name].start()
