@@ -390,6 +390,7 @@ def build_peers(
         scrubber=Scrubber(
             me=me,
             bytes_per_s=config.storage.scrub_bytes_per_s,
+            stored_shards=core.replica_set.stored,
             budget=env.io_budget,
             driver=driver,
             store=env.store,

@@ -26,23 +26,21 @@ from kvnode.invariant import InvariantViolated
 from kvnode.membership.replayed_log import (
     LOST_WRITES,
     ReplayedLog,
+    commits_to_apply,
     describe_log_ends,
     format_keys,
-    recorded_commits,
     transaction_losses,
 )
 from kvnode.protocol.raft.log import RaftLog
-from kvnode.protocol.two_phase_commit.participant import branch_of_votes
 from kvnode.runtime.wal_replay import Identity, Recovered
 from kvnode.shard.expiry import EXPIRING, LEASED
 from kvnode.shard.failed_entry import MarkEntry, command_name, describe_entry, failure_in
 from kvnode.shard.row_layout import DATA, META
 from kvnode.shard.state_machine import StateMachine
-from kvnode.shard.transaction_table import Prepared, TxnOutcome
 from kvnode.storage.long_keys import LINK_SIZE_BYTES, ROOT_SIZE_BYTES
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import LmdbStore, Store, successor
-from kvnode.types import Entry, Hlc, Index, Shard, Txn
+from kvnode.types import Entry, Index, Shard
 
 
 class SurvivingDataDir(NamedTuple):
@@ -163,7 +161,7 @@ class Salvage:
             self._map = logged
         alive_ms = max(source.recovered.alive_ms for source in sources)
         clock = max([alive_ms << 16, *(replayed.hlc for replayed in self._shards.values())])
-        self._commits = recorded_commits(self._shards) | self._undecided_with_all_votes(clock)
+        self._commits = commits_to_apply(self._shards, clock)
         self.header: BackupHeader = header_of(sources[0].identity.cluster_id, self._map, clock, alive_ms)
         self.header.cut.extend(
             self._shards[shard].machine.applied if shard in self._shards else 0 for shard in numbers
@@ -172,18 +170,6 @@ class Salvage:
             (replayed.machine.sequences.offset for replayed in self._shards.values()), default=0
         )
         self.header.losses.extend(self._losses())
-
-    def _undecided_with_all_votes(self, now: Hlc) -> dict[Txn, TxnOutcome]:
-        """Commit the transactions that a push would commit, because they may have been acknowledged."""
-        votes: dict[Txn, list[Prepared]] = {}
-        for replayed in self._shards.values():
-            for txn, vote in replayed.machine.transactions.prepared.items():
-                votes.setdefault(txn, []).append(vote)
-        branches = {
-            txn: branch_of_votes([vote.matched for vote in found], len(found[0].command.participants))
-            for txn, found in votes.items()
-        }
-        return {txn: TxnOutcome(True, branch, now) for txn, branch in branches.items() if branch is not None}
 
     def _replay_best_log(self, shard: Shard, sources: Sequence[SurvivingDataDir]) -> _Replayed | None:
         logs: list[tuple[RaftLog, SurvivingDataDir]] = []

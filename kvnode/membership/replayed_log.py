@@ -16,11 +16,11 @@ from kvnode.invariant import InvariantViolated
 from kvnode.protocol.clock import BOUND_AHEAD_MS, physical_ms
 from kvnode.protocol.raft.log import RaftLog
 from kvnode.protocol.two_phase_commit.messages import txn_of
-from kvnode.protocol.two_phase_commit.participant import State
+from kvnode.protocol.two_phase_commit.participant import State, branch_of_votes
 from kvnode.shard.evaluate import written_keys
 from kvnode.shard.failed_entry import MarkEntry, describe_failure
 from kvnode.shard.state_machine import StateMachine
-from kvnode.shard.transaction_table import TxnOutcome
+from kvnode.shard.transaction_table import Prepared, TxnOutcome
 from kvnode.storage.memtable import Table
 from kvnode.types import Entry, Hlc, NodeName, Shard, Txn
 
@@ -118,7 +118,24 @@ def _format_time(unix_ms: int) -> str:
     )
 
 
-def recorded_commits(shards: Mapping[Shard, ReplayedLog]) -> dict[Txn, TxnOutcome]:
+def commits_to_apply(shards: Mapping[Shard, ReplayedLog], now: Hlc) -> dict[Txn, TxnOutcome]:
+    """Return the transactions that may have been acknowledged. A recovery aborts all others.
+
+    A shard has committed them, or all their participants have voted. The latter commit at `now`.
+    """
+    votes: dict[Txn, list[Prepared]] = {}
+    for replayed in shards.values():
+        for txn, vote in replayed.machine.transactions.prepared.items():
+            votes.setdefault(txn, []).append(vote)
+    commits = _recorded_commits(shards)
+    for txn, found in votes.items():
+        branch = branch_of_votes([vote.matched for vote in found], len(found[0].command.participants))
+        if branch is not None:
+            commits[txn] = TxnOutcome(True, branch, now)
+    return commits
+
+
+def _recorded_commits(shards: Mapping[Shard, ReplayedLog]) -> dict[Txn, TxnOutcome]:
     """Return the transactions that at least one shard has committed."""
     return {
         txn: outcome
@@ -148,7 +165,7 @@ def transaction_losses(shards: Mapping[Shard, ReplayedLog]) -> list[str]:
 
 
 def _partial_transactions(shards: Mapping[Shard, ReplayedLog]) -> Iterator[str]:
-    commits = recorded_commits(shards)
+    commits = _recorded_commits(shards)
     votes: dict[Txn, dict[Shard, PrepareCommand]] = {}
     for shard, replayed in shards.items():
         for txn, vote in replayed.votes.items():

@@ -277,7 +277,8 @@ class ReplicaManager(Subsystem):
         async with self.flusher.lock:
             are_rows_left = False
             try:
-                await self.store_worker.submit(self.store.switch, shard, keeps_local=keeps_local)
+                if await self.store_worker.submit(self._switch, shard, keeps_local):
+                    self.replica_set.stored[shard].on_corrupt()
             except OutOfSpace:
                 are_rows_left = True
             finally:
@@ -287,6 +288,12 @@ class ReplicaManager(Subsystem):
                     del self.replica_set.tables[shard], self.replica_set.stored[shard]
                     self.sweeper.sweep(shard)
         return not are_rows_left
+
+    def _switch(self, shard: Shard, keeps_local: bool) -> bool:
+        """Switch sides on the store thread. Return True if that may have deleted corrupt local rows."""
+        is_corrupt = shard in self.store.corrupt_shards
+        self.store.switch(shard, keeps_local=keeps_local)
+        return is_corrupt
 
     async def _hand_off_pending(self, replica: Replica) -> bool:
         """Send the pending eventual writes to the remaining replicas. Return True once all are sequenced.

@@ -5,8 +5,7 @@ node's logs is treated as committed, and the node becomes the only voter of ever
 new generation id, so that the lost nodes are rejected if they return. Other nodes then join with empty data
 directories.
 
-A transaction that one shard has committed is committed in every shard that has a vote for it, as in a
-salvage. The running node's pushes end all other transactions.
+The recovery commits the same transactions as a salvage, and aborts all others.
 """
 
 from __future__ import annotations
@@ -16,10 +15,18 @@ from dataclasses import dataclass
 from itertools import chain
 
 from kvapi.v1 import members_pb2, replication_pb2
-from kvnode.codec.messages import Command, DecideCommand, ForgetCommand, ResolveCommand, SequenceCommand
+from kvnode import rules
+from kvnode.codec.messages import (
+    Command,
+    DecideCommand,
+    ForgetCommand,
+    KeyspaceStepCommand,
+    ResolveCommand,
+    SequenceCommand,
+)
 from kvnode.errors import UnusableDirectory
 from kvnode.membership import generation
-from kvnode.membership.replayed_log import ReplayedLog, recorded_commits, transaction_losses
+from kvnode.membership.replayed_log import ReplayedLog, commits_to_apply, transaction_losses
 from kvnode.protocol.clock import stamp_at
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_of, names_in, successor
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuration
@@ -108,14 +115,14 @@ def force_new_cluster(
         trust_users: If False, all users are suspended.
 
     Raises:
-        Corrupt: A row that a transaction writes is corrupt. Nothing has been written.
+        Corrupt: A row that the recovery writes is corrupt. Nothing has been written.
     """
     new_map = _single_member_map(survivor, generation_id)
     if new_map.HasField("access"):
         new_map.access.CopyFrom(generation.inherited_rules(new_map.access, trust_users))
     records: list[Record] = [NodeRecord(MAP_RECORD, new_map.SerializeToString())]
     rows: dict[Shard, Iterable[Change]] = {}
-    commits = recorded_commits(survivor.shards)
+    commits = commits_to_apply(survivor.shards, survivor.recovered.clock_bound)
     for shard in survivor.ends:
         entries = _last_entries(survivor, shard, new_map)
         records += [EntryRecord(shard, entry.index, entry.term, entry.kind, entry.data) for entry in entries]
@@ -155,12 +162,22 @@ def _writes_through_gaps(survivor: Survivor, store: Store, shard: Shard) -> Iter
     held = {(write.origin, write.sequence): write for write in writes}
     ordered = sorted(held)
     after_gap = {origin: sequence for origin, sequence in ordered if (origin, sequence - 1) not in held}
-    sequenced = survivor.shards[shard].machine.eventual.sequenced
+    machine = survivor.shards[shard].machine
+    sequenced = machine.eventual.sequenced
     for origin, sequence in ordered:
         if sequenced[origin] < sequence <= after_gap[origin] and sequenced[origin] + 1 < after_gap[origin]:
             sequenced[origin] = sequence - 1
             command = SequenceCommand(writes=[held[origin, sequence].to_message()])
             yield Command(hlc=survivor.recovered.clock_bound, sequence=command)
+            if machine.eventual.blocked.work >= rules.ENTRY_WORK_MAX:
+                yield from _deletion_steps(machine, survivor.recovered.clock_bound)
+
+
+def _deletion_steps(machine: StateMachine, hlc: Hlc) -> Iterator[Command]:
+    """Yield the commands that finish all deletions, which releases the writes that they block."""
+    for name, keyspace in machine.keyspaces.by_name.items():
+        while keyspace.deletion is not None:
+            yield Command(hlc=hlc, keyspace_step=KeyspaceStepCommand(keyspace=name))
 
 
 def _recovered_rows(
@@ -196,24 +213,23 @@ def _recovered_rows(
 def _completions(
     shard: Shard, transactions: TransactionTable, commits: Mapping[Txn, TxnOutcome], hlc: Hlc
 ) -> Iterator[Command]:
-    """Yield the commands that complete `commits` in a shard. Apply each before taking the next.
+    """Yield the commands that end a shard's transactions. Apply each before taking the next.
 
     The running node cannot do this. A push aborts a transaction whose anchor has lost the decision, even if
     a participant has applied the commit. An anchor resends a commit forever to a shard that lost its vote.
+    And a remaining lock could block more of the pending writes than one entry may apply (invariant 15).
     """
     for txn, vote in list(transactions.prepared.items()):
-        end = commits.get(txn)
-        if end is None:
-            continue
+        end = commits.get(txn, TxnOutcome(committed=False))
         name = id_of(txn)
         if vote.command.anchor == shard:
             decide = DecideCommand(
-                transaction=name, commit=True, succeeded=end.succeeded, committed_at=end.committed_at
+                transaction=name, commit=end.committed, succeeded=end.succeeded, committed_at=end.committed_at
             )
             yield Command(hlc=hlc, decide=decide)
         else:
             resolve = ResolveCommand(
-                transaction=name, commit=True, succeeded=end.succeeded, committed_at=end.committed_at
+                transaction=name, commit=end.committed, succeeded=end.succeeded, committed_at=end.committed_at
             )
             yield Command(hlc=hlc, resolve=resolve)
     if transactions.unresolved_commits:

@@ -17,11 +17,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 
 import structlog
 
 from kvapi.v1 import message_pb2
+from kvnode.errors import NoLeader
 from kvnode.peer.heartbeats import Heartbeats
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.placement.leaders import Rank
@@ -208,9 +210,9 @@ class LeadershipTransfer:
             waited_for := [r for r in self.replicas.values() if predicate(r)]
         ):
             shards = [replica.waiters for replica in waited_for]
-            await wait_for_change(
-                self._loop.create_future(), until, shards, ShardWaiters.for_leader, ShardWaiters.for_change
-            )
+            future = self._loop.create_future()
+            with suppress(NoLeader):  # One of the shards has moved away.
+                await wait_for_change(future, until, shards, ShardWaiters.for_leader, ShardWaiters.for_change)
 
 
 def _voting_peers(replica: Replica) -> list[NodeName]:

@@ -9,6 +9,7 @@ still served, and an entry that needs the corrupt row stops the node.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Container
 from dataclasses import dataclass
 
 import structlog
@@ -52,6 +53,7 @@ class Scrubber(Subsystem):
     budget: IoBudget
     driver: Driver
     store: Store
+    stored_shards: Container[Shard]
     store_worker: Worker
     flusher: Flusher
     transport: Transport
@@ -83,6 +85,8 @@ class Scrubber(Subsystem):
             self._tasks.start(self._scrub(), "scrub")
         for shard, reason in list(self.store.corrupt_shards.items()):
             replica = self._replicas.get(shard)
+            if replica is None and shard in self.stored_shards:
+                continue  # The replica is being removed, which deletes or rewrites the row.
             if replica is None:
                 logger.error(
                     "a stored row that belongs to no shard is corrupt: check the disk and replace this node",

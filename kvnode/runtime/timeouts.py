@@ -66,6 +66,7 @@ async def wait_for_change(
         kinds: The methods that register for each kind of change, such as `ShardWaiters.for_change`.
 
     Raises:
+        NoLeader: One of the shards has moved away from this node.
         Unavailable: This node is stopping.
     """
     for waiters in shards:

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from kvclient.errors import DeadlineExceeded, OutcomeUnknown, Unavailable
+from kvctl.app import program
 from kvctl.playground.cluster import Playground, PlaygroundError
 from tests.support import harness
 from tests.support.cluster import start_cluster
@@ -167,6 +168,24 @@ def test_node_that_died_while_joining_can_be_removed(filled: Playground) -> None
         filled.start(name)
     harness.until(lambda: filled.node(name).state == "died", what="the removed node to exit")
     assert "this node was removed from the cluster" in filled.log_tail(name)
+
+
+def test_playground_removes_a_node_that_dies_during_its_removal(
+    filled: Playground, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    kvctl(filled, "cluster", "add")
+    wait_for_rebalance(filled)
+    wait_removed = Playground.wait_removed
+
+    def kill_and_wait(playground: Playground, name: str, *arguments: Any) -> float:
+        filled.kill(name)
+        return wait_removed(playground, name, *arguments)
+
+    monkeypatch.setattr(Playground, "wait_removed", kill_and_wait)
+    with pytest.raises(SystemExit) as ended:
+        program(["cluster", "remove", "n4", "--timeout", "30", "--dir", str(filled.directory)])
+    assert ended.value.code == 0
+    assert "n4 was not running" in capsys.readouterr().err
 
 
 def test_playground_outlives_the_removal_of_a_node(filled: Playground) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -305,17 +306,32 @@ def add(
     return Result({**node_json(playground.node(name)), "seconds": round(seconds, 3)}, [name, Notice(notice)])
 
 
-def _leave_cluster(context: Context, playground: Playground, name: str, timeout_s: float) -> None:
-    """Remove a node from the cluster if it is a member, and wait until it has left."""
+def _leave_cluster(context: Context, playground: Playground, name: str, timeout_s: float) -> list[str]:
+    """Remove a node from the cluster if it is a member, wait until it has left, and return any warnings."""
+    warnings = _request_removal(context, name, is_lost=False)
+    is_lost = False
+
+    def declare_lost_if_stopped() -> None:
+        nonlocal is_lost
+        if not is_lost and playground.node(name).state != "running":
+            with suppress(CliError):  # The node may have been a leader. The next poll tries again.
+                is_lost = _request_removal(context, name, is_lost=True) is not None
+
+    playground.wait_removed(name, timeout_s, declare_lost_if_stopped)
+    if is_lost:
+        return [f"{name} was not running: any eventual writes that only it had are lost"]
+    return warnings or []
+
+
+def _request_removal(context: Context, name: str, *, is_lost: bool) -> list[str] | None:
+    """Request a node's removal. Return the cluster's warnings, or None if the node is not a member."""
     try:
         with context.admin() as admin:
-            admin.change_members(remove={"name": name})
-            if playground.node(name).state != "running":  # The cluster may not have noticed that yet.
-                admin.change_members(remove={"name": name, "lost": True})
+            return list(admin.change_members(remove={"name": name, "lost": is_lost}).warnings)
     except CliError as error:
         if error.metadata.get("field") != "name":  # The name is invalid only if it is not a member's.
             raise
-    playground.wait_removed(name, timeout_s)
+    return None
 
 
 @command(group, "remove", timeout=RemoveTimeout)
@@ -333,11 +349,12 @@ def remove(
     playground.node(name)
     began = time.monotonic()
     with spinner(f"Removing {name} …", context.as_json):
-        _leave_cluster(context, playground, name, context.timeout_option_s or REMOVE_TIMEOUT_S)
+        warnings = _leave_cluster(context, playground, name, context.timeout_option_s or REMOVE_TIMEOUT_S)
         playground.forget(name)
     seconds = time.monotonic() - began
     return Result(
-        {"name": name, "seconds": round(seconds, 3)}, [f"{name} removed in {duration_text(seconds)}"]
+        {"name": name, "seconds": round(seconds, 3)},
+        [f"{name} removed in {duration_text(seconds)}", *map(Notice, warnings)],
     )
 
 

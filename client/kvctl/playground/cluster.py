@@ -361,14 +361,21 @@ class Playground:
 
         return self._wait(check, timeout_s, f"{name} has not caught up")
 
-    def wait_removed(self, name: str, timeout_s: float = UP_TIMEOUT_S) -> float:
-        """Wait until no other node lists `name` as a member. Return the seconds waited."""
+    def wait_removed(
+        self, name: str, timeout_s: float = UP_TIMEOUT_S, on_listed: Callable[[], None] = lambda: None
+    ) -> float:
+        """Wait until no other node lists `name` as a member. Return the seconds waited.
+
+        `on_listed` is called after each poll in which all responding nodes still list it.
+        """
         from kvctl.remote.probe import lists_member
 
         def check(probe: ClusterProbe) -> list[str]:
             views = probe.topology(self._running_names(but=name))
             if not views:
                 return ["no other node is responding"]
+            if all(lists_member(view, name) for view in views.values()):
+                on_listed()
             return [
                 f"{other} still lists {name} as a member"
                 for other, view in views.items()

@@ -15,10 +15,12 @@ from kvnode.errors import Overloaded
 from kvnode.etcd import gateway, handlers, watcher
 from kvnode.etcd import watch as etcd_watch
 from kvnode.membership.unsafe_recovery import force_new_cluster, read_survivor
+from kvnode.protocol.eventual.write import Write
 from kvnode.runtime.shard_gc import ShardGc
 from kvnode.runtime.work_queue import WorkQueue
 from kvnode.shard.row_layout import DATA
 from kvnode.storage.wal import Wal
+from kvnode.types import Origin
 from kvnode.watch.event_batch import Budget
 from kvnode.watch.watcher_group import WatcherGroup
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
@@ -364,6 +366,33 @@ def test_backup_contains_the_whole_deletion(steps: Steps, take: Any, call: Any) 
         assert keys_of((await Caller(cluster).list()).kvs) == [b"other"]
 
     in_restored_cluster(in_cluster(before), after)
+
+
+def test_forced_cluster_blocks_no_more_writes_than_one_entry_may_apply(steps: Steps) -> None:
+    """The recovery sequences all writes up to a gap, although the deletion has locked them (invariant 15)."""
+
+    async def test(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+        etcd = await filled(cluster)
+        (await steps.begin(cluster, etcd.call("DeleteRange", **RANGE))).cancel()
+        shard = shard_in(cluster)
+        for machine in cluster.nodes.values():
+            machine.kill()
+        survivor = cluster.nodes["n3"]
+        wal = Wal(survivor.disk, cluster.config.storage.segment_size_bytes)
+        found = read_survivor(wal, survivor.store, "data")
+        count = rules.ENTRY_WORK_MAX // rules.WRITE_COST + 1
+        found.recovered.shard(shard).eventual.extend(
+            Write(Origin("n1", 1), 2 * number, 1, 0, PREFIX + b"sum", 1) for number in range(1, count + 1)
+        )
+        force_new_cluster(found, wal, survivor.store, 8, EPOCH_MS + int(cluster.loop.now * 1000), False)
+        wal.close()
+        survivor.start()
+        assert cluster.node("n3").replicas[shard].machine.eventual.blocked.work < rules.ENTRY_WORK_MAX
+        listed = await Caller(cluster, "n3").call("Range", **ALL)
+        assert (keys_of(listed.kvs), listed.kvs[-1].value) == ([b"other", b"sum"], b"%d" % count)
+
+    with checker_disabled():  # The recovery loses committed entries on purpose.
+        in_cluster(test, nodes=3)
 
 
 def test_forced_cluster_finishes_the_deletion_without_its_history(steps: Steps) -> None:

@@ -277,3 +277,25 @@ async def test_tombstones_are_kept_for_a_limited_time_after_a_drained_node_has_s
         await asyncio.sleep(10)
         assert not rows.tombstones
     assert any(f"{name} is down" in warning for warning in (await list_nodes(cluster)).warnings)
+
+
+@on_simulated_cluster()
+async def test_row_that_turns_corrupt_after_its_verification_is_rewritten(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    node = cluster.node("n3")
+    store = cluster.nodes["n3"].store
+    cluster.cut_off("n3")
+    for _ in range(3):
+        await cluster.stub("n3").Increment(INCREMENT, timeout=1)
+
+    async def corrupt_a_row(shard: int) -> None:
+        store.corrupt(shard, next(iter(store.scan(shard, LOCAL, None)))[0])
+        store.corrupt_shards[shard] = "a scrub has found the row"
+        await asyncio.sleep(0.2)
+
+    with patch.object(node.storage.sweeper, "clear", corrupt_a_row):
+        remove_replica(cluster, "n3")
+        await asyncio.sleep(5)
+    await node.storage.flusher.flush()
+    assert len(list(store.scan(0, LOCAL, after_prefix(LOCAL)))) == 3

@@ -241,3 +241,17 @@ async def test_learner_is_not_promoted_for_a_log_that_it_has_deleted(
     node.membership.controller.adopt(moving)
     await asyncio.sleep(0.2)
     assert learner not in raft.voters
+
+
+@on_simulated_cluster()
+async def test_shutdown_continues_if_a_shard_leaves_meanwhile(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    node = cluster.node("n3")
+    cluster.cut_off("n3")
+    await cluster.until(lambda: not node.replicas[0].raft.leader)
+    draining = asyncio.ensure_future(node.drain())
+    await asyncio.sleep(0.1)
+    assert not draining.done()
+    node.membership.replica_manager.remove_replica(0)
+    await draining

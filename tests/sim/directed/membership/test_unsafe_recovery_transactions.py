@@ -80,10 +80,10 @@ def test_forced_cluster_ends_the_transaction_and_reports_it_as_a_salvage_does(
         wal.close()
         machine.start()
         tables = [replica.machine.transactions for replica in cluster.node("n3").replicas.values()]
-        await cluster.until(lambda: not any(t.prepared or t.unresolved_commits for t in tables), within=10)
-        if set(steps.values()) != {"voted"}:  # Otherwise a push has committed it, and has stored its result.
-            with pytest.raises(grpc.RpcError, match="cannot tell"):
-                await cluster.stub("n3").Txn(request, timeout=5)
+        assert not any(table.prepared or table.unresolved_commits for table in tables)
+        await asyncio.sleep(3)
+        with pytest.raises(grpc.RpcError, match="cannot tell"):
+            await cluster.stub("n3").Txn(request, timeout=5)
         async with await cluster.client("after") as after:
             assert [key for key in KEYS if await after.get(key)] == expected
         assert "\n".join(survivor.transaction_losses) in "\n".join(salvage.header.losses)
