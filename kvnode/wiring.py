@@ -28,6 +28,7 @@ from kvnode.etcd.dispatch import KeyspaceOperations
 from kvnode.etcd.handlers import Handlers
 from kvnode.leases.lessor import Lessor
 from kvnode.leases.router import LeaseRouter
+from kvnode.membership import unsafe_recovery
 from kvnode.membership.addresses import Addresses
 from kvnode.membership.bootstrap import bootstrap_settings
 from kvnode.membership.controller import ClusterMapController
@@ -137,6 +138,9 @@ def recover(
     replica_set = ReplicaSet(me, config, env.store, clock.now, env.rng, env.loop, recovered, shard_map)
     wal.format_version = cluster_map.level
     replica_set.open_recovered(cluster_map, recovered, wal)
+    for replica in replica_set.replicas.values():
+        if me.node in replica.raft.voters and len(replica.raft.voters) == 1:
+            unsafe_recovery.check_finished(replica.raft.log, replica.flushed, str(config.node.data_dir))
     detection = FailureDetectionSettings(**config.failure_detection.model_dump())
     process = f"{me.node}/{me.incarnation}"
     telemetry = Telemetry(env.tracing, env.stage_clock, env.call_later, env.wall_ms, process, failed_nodes)

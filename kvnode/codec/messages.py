@@ -403,12 +403,15 @@ class HeartbeatRequest(protobuf.Message):
 class ShardAck(protobuf.Message):
     """The message `kvapi.v1.ShardAck`."""
 
-    __slots__ = ("accepted", "shard", "term")
+    __slots__ = ("accepted", "has_lost_log", "shard", "term")
 
-    def __init__(self, *, shard: int = 0, term: int = 0, accepted: bool = False) -> None:
+    def __init__(
+        self, *, shard: int = 0, term: int = 0, accepted: bool = False, has_lost_log: bool = False
+    ) -> None:
         self.shard = shard
         self.term = term
         self.accepted = accepted
+        self.has_lost_log = has_lost_log
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -418,6 +421,8 @@ class ShardAck(protobuf.Message):
             protobuf.write_uint64(out, 2, self.term)
         if self.accepted:
             protobuf.write_boolean(out, 3, self.accepted)
+        if self.has_lost_log:
+            protobuf.write_boolean(out, 4, self.has_lost_log)
         return out.getvalue()
 
     @staticmethod
@@ -441,6 +446,8 @@ class ShardAck(protobuf.Message):
                 decoded.term = reader.uint64()
             elif tag == 24:
                 decoded.accepted = reader.boolean()
+            elif tag == 32:
+                decoded.has_lost_log = reader.boolean()
             else:
                 raise UnusualEncoding
         reader.leave(end)

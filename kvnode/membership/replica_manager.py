@@ -262,6 +262,9 @@ class ReplicaManager(Subsystem):
         # outside the lock.
         await log_discarded
         await self.sweeper.clear(shard)
+        if keeps_pending and shard in self.store.corrupt_shards:
+            replica.on_corrupt()
+            await self.flusher.flush()  # The switch deletes the local rows that are still corrupt.
         while not await self._delete_rows(shard, keeps_pending):
             self.driver.on_space_wanted()
             await asyncio.sleep(FULL_RETRY_INTERVAL)
@@ -278,6 +281,7 @@ class ReplicaManager(Subsystem):
             are_rows_left = False
             try:
                 if await self.store_worker.submit(self._switch, shard, keeps_local):
+                    logger.error("a removed replica had a corrupt row: check the disk", shard=shard)
                     self.replica_set.stored[shard].on_corrupt()
             except OutOfSpace:
                 are_rows_left = True
@@ -298,8 +302,9 @@ class ReplicaManager(Subsystem):
     async def _hand_off_pending(self, replica: Replica) -> bool:
         """Send the pending eventual writes to the remaining replicas. Return True once all are sequenced.
 
-        Sequencing may need this node's space, or its vote if the shard has returned. In those cases, flush
-        the writes to the local rows and return False, so that the rest of the replica can be deleted.
+        Sequencing may need this node's space, or its vote if the shard has returned. In those cases, and if
+        a row is corrupt, flush the writes to the local rows and return False, so that the rest of the replica
+        can be deleted.
         """
         shard = replica.shard
         unsequenced = {write.origin: write.sequence for write in replica.pending_writes.writes()}
@@ -307,7 +312,8 @@ class ReplicaManager(Subsystem):
         while unsequenced:
             has_returned = self.me in replicas_of(self.cluster_map().shards[shard])
             must_free_space = replica.raft.log.last_index > 0 and self._loop.time() >= until
-            if (has_returned or must_free_space) and await self._flush_pending(replica):
+            is_corrupt = shard in self.store.corrupt_shards
+            if (has_returned or must_free_space or is_corrupt) and await self._flush_pending(replica):
                 return False
             # Look the replicas up each time, because the shard may move again.
             for peer in self.shard_map.replicas[shard]:

@@ -28,8 +28,10 @@ from kvnode.errors import UnusableDirectory
 from kvnode.membership import generation
 from kvnode.membership.replayed_log import ReplayedLog, commits_to_apply, transaction_losses
 from kvnode.protocol.clock import stamp_at
+from kvnode.protocol.placement.changes import awaits_handoff
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_of, names_in, successor
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuration
+from kvnode.protocol.raft.log import RaftLog
 from kvnode.protocol.raft.role import ENTRY_COMMAND
 from kvnode.protocol.two_phase_commit.messages import id_of
 from kvnode.runtime.wal_replay import MAP_RECORD, Recovered, replay
@@ -132,6 +134,17 @@ def force_new_cluster(
     # revisions that the lost nodes may have used.
     wal.write(records)
     store.commit(rows)
+
+
+def check_finished(log: RaftLog, flushed: Index, path: str) -> None:
+    """Raise `UnusableDirectory` if `force_new_cluster` has written a shard's log, but not its rows.
+
+    The node would reuse the revisions of the lost nodes (invariant 25). `flushed` is the store's position.
+    """
+    for index in range(flushed + 1, log.last_index + 1):
+        entry = log.entry(index)
+        if entry.kind == ENTRY_CONFIGURATION and Command.decode(entry.data).begins_history:
+            raise UnusableDirectory(f"kvnode force-new-cluster did not finish in {path}: run it again")
 
 
 def _last_entries(survivor: Survivor, shard: Shard, new_map: ClusterMap) -> list[Entry]:
@@ -245,6 +258,8 @@ def _single_member_map(survivor: Survivor, generation_id: int) -> ClusterMap:
     new_map.has_lost_history = True
     mine = member_of(new_map, survivor.me)
     assert mine is not None
+    if awaits_handoff(mine):
+        mine.cordoned = False
     mine.ClearField("plan")
     kept = members_pb2.MapMember()
     kept.CopyFrom(mine)

@@ -474,7 +474,9 @@ class Heartbeats:
                 raft = replica.raft
                 has_news = lead.term != raft.term or sender != raft.leader or lead.commit > raft.commit
                 accepted = replica.on_heartbeat(sender, lead, heard_after, now)
-                response.acks.append(ShardAck(shard=lead.shard, term=raft.term, accepted=accepted))
+                ack = ShardAck(shard=lead.shard, term=raft.term, accepted=accepted)
+                ack.has_lost_log = raft.log.last_index == 0 < lead.match
+                response.acks.append(ack)
                 if has_news or request.progress is not None:
                     self._driver.wake(lead.shard)
         return response

@@ -137,9 +137,9 @@ class SimNode:
         original = self.store.switch
 
         def switch(shard: Shard, keeps_local: bool) -> None:
-            kept = dict(self.store.scan(shard, LOCAL, LOCAL_END))
             is_removed = not keeps_local or self.durable.shard(shard).is_removed
             is_removal = is_removed and shard not in self.store.shards_with_inactive_rows
+            kept = {} if is_removal else dict(self.store.scan(shard, LOCAL, LOCAL_END))
             if is_removal:
                 self.durable.on_replica_removed(shard)
             original(shard, keeps_local)

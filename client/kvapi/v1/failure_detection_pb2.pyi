@@ -104,14 +104,16 @@ class HeartbeatRequest(_message.Message):
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., round: _Optional[int] = ..., leads: _Optional[_Iterable[_Union[ShardHeartbeat, _Mapping]]] = ..., echo: _Optional[int] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., lives: _Optional[_Iterable[int]] = ..., address: _Optional[str] = ..., called_address: _Optional[str] = ..., avoids_leading: bool = ..., failing_peers: _Optional[_Iterable[str]] = ..., broken_links: _Optional[int] = ..., recently_broken_links: _Optional[int] = ...) -> None: ...
 
 class ShardAck(_message.Message):
-    __slots__ = ("shard", "term", "accepted")
+    __slots__ = ("shard", "term", "accepted", "has_lost_log")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     ACCEPTED_FIELD_NUMBER: _ClassVar[int]
+    HAS_LOST_LOG_FIELD_NUMBER: _ClassVar[int]
     shard: int
     term: int
     accepted: bool
-    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., accepted: bool = ...) -> None: ...
+    has_lost_log: bool
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., accepted: bool = ..., has_lost_log: bool = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
     __slots__ = ("message", "round", "acks", "stamp", "progress", "state", "lives", "address", "callable_instead", "reached_peers", "link_broken", "link_recently_broken", "map")

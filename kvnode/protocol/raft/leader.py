@@ -598,10 +598,15 @@ def maybe_rebalance(r: Raft, preferred: NodeName, now: Seconds) -> None:
 def probe_learners(r: Raft) -> None:
     """Make each learner confirm its log before it counts as caught up again."""
     for name in r.configuration.learners:
-        progress = r.progress.get(name)
-        if progress is not None and progress.mode is Mode.REPLICATE:
-            progress.probe(progress.match + 1)
-            r.append_wanted[name] = None
+        probe_again(r, name)
+
+
+def probe_again(r: Raft, peer: NodeName) -> None:
+    """Make a follower confirm the entries that it has acknowledged, even if the shard is idle."""
+    progress = r.progress.get(peer)
+    if progress is not None and progress.mode is Mode.REPLICATE:
+        progress.probe(progress.match + 1)
+        r.append_wanted[peer] = None
 
 
 def is_caught_up(r: Raft, peer: NodeName) -> bool:

@@ -299,3 +299,19 @@ async def test_row_that_turns_corrupt_after_its_verification_is_rewritten(
         await asyncio.sleep(5)
     await node.storage.flusher.flush()
     assert len(list(store.scan(0, LOCAL, after_prefix(LOCAL)))) == 3
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster(nodes=4)
+async def test_row_that_turns_corrupt_during_a_long_handoff_is_rewritten(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    async with drained_with_pending_write(cluster) as name:
+        await asyncio.sleep(5)
+        store = cluster.nodes[name].store
+        store.corrupt(0, next(iter(store.scan(0, LOCAL, None)))[0])
+        store.corrupt_shards[0] = "a scrub has found the row"
+        await asyncio.sleep(5)
+        assert not store.corrupt_shards
+        restart(cluster, name)
+    await assert_sum(kv, b"2")

@@ -208,9 +208,10 @@ async def test_eventual_write_reports_the_acks_that_its_readded_replica_received
     assert (await waiting).acks == 3
 
 
+@pytest.mark.parametrize("is_idle", [False, True])
 @on_simulated_cluster()
 async def test_leader_refills_a_replica_that_returned_without_its_knowledge(
-    cluster: SimulatedCluster, kv: AsyncClient
+    cluster: SimulatedCluster, kv: AsyncClient, is_idle: bool
 ) -> None:
     """A leader that skips a cluster map never removes the replica, and remembers what it acknowledged."""
     node = cluster.node("n3")
@@ -218,7 +219,8 @@ async def test_leader_refills_a_replica_that_returned_without_its_knowledge(
     await asyncio.sleep(1)
     node.membership.replica_manager.remove_replica(0)
     await cluster.until(lambda: 0 in node.replicas)
-    await kv.put("after", "v")
+    if not is_idle:
+        await kv.put("after", "v")
     await asyncio.sleep(2)
     assert node.replicas[0].applied == cluster.node("n1").replicas[0].applied
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -14,7 +15,7 @@ from kvnode.errors import UnusableDirectory
 from kvnode.membership.unsafe_recovery import Survivor, force_new_cluster, read_survivor
 from kvnode.node import Node
 from kvnode.protocol.eventual.write import Write
-from kvnode.protocol.placement.cluster_map import successor, validate_map
+from kvnode.protocol.placement.cluster_map import REMOVE, successor, validate_map
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.wal_replay import MAP_RECORD
 from kvnode.shard.pending_rows import PendingWriteRows, encode_rows
@@ -219,5 +220,50 @@ def test_directory_that_belongs_to_no_cluster_has_nothing_to_recover() -> None:
         log = Wal(SimulatedDisk(loop.random("disk")), 64 * 1024)
         with pytest.raises(UnusableDirectory, match="data belongs to no cluster"):
             read_survivor(log, MemoryStore(loop.random("store")), "data")
+
+    in_virtual_time(test)
+
+
+def test_node_does_not_start_until_an_interrupted_recovery_is_repeated() -> None:
+    """The node would be the only voter, and would reuse the lost nodes' revisions (invariant 25)."""
+
+    async def test(loop: SimulatedLoop) -> None:
+        nodes = InMemoryCluster(loop)
+        await nodes.wait_for_leaders()
+        await nodes.put(b"k", b"v")
+        await nodes.until(lambda: _have_converged(nodes))
+        await nodes.stop()
+        nodes.cut_off = {"n1", "n3"}
+        lost = nodes.nodes["n2"]
+
+        def force() -> None:
+            log, survivor = open_data_dir(lost)
+            force_new_cluster(survivor, log, lost.env.store, NEW_GENERATION, lost.env.wall_ms(), False)
+            log.close()
+
+        with patch.object(lost.env.store, "commit"):
+            force()
+        with pytest.raises(UnusableDirectory, match="force-new-cluster did not finish"):
+            await restart(lost)
+        force()
+        alone = await restart(lost)
+        assert await get(alone, b"k") == b"v"
+        await alone.stop()
+
+    in_virtual_time(test)
+
+
+def test_survivor_that_was_being_removed_is_not_cordoned() -> None:
+    async def test(loop: SimulatedLoop) -> None:
+        nodes = InMemoryCluster(loop)
+        await nodes.wait_for_leaders()
+        await nodes.until(lambda: _have_converged(nodes))
+        await nodes.stop()
+        lost = nodes.nodes["n2"]
+        log, survivor = open_data_dir(lost)
+        survivor.cluster_map.members[1].MergeFrom(members_pb2.MapMember(plan=REMOVE, cordoned=True))
+        force_new_cluster(survivor, log, lost.env.store, NEW_GENERATION, lost.env.wall_ms(), False)
+        log.close()
+        assert not open_data_dir(lost)[1].cluster_map.members[0].cordoned
 
     in_virtual_time(test)
