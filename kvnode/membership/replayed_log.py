@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping
+from itertools import accumulate
 
+from kvcommon.backup_format import RECORD_SIZE_BYTES_MAX
 from kvcommon.key_text import quote_key
 from kvnode.codec.messages import Command, PrepareCommand
 from kvnode.errors import Corrupt
@@ -25,7 +27,9 @@ from kvnode.storage.memtable import Table
 from kvnode.types import Entry, Hlc, NodeName, Shard, Txn
 
 LISTED_MAX = 20
-"""The maximum number of keys, and of transactions, that a loss report lists."""
+"""The maximum number of keys that a line of a loss report lists."""
+LISTED_SIZE_BYTES_MAX = RECORD_SIZE_BYTES_MAX // 2
+"""The maximum size of the list of transactions, which must fit into the header of a salvaged backup."""
 LOST_WRITES = (
     "Strong writes acknowledged after these times are lost, as are earlier ones that had not reached "
     "these nodes yet. Writes that were never acknowledged may appear."
@@ -148,9 +152,10 @@ def _recorded_commits(shards: Mapping[Shard, ReplayedLog]) -> dict[Txn, TxnOutco
 def transaction_losses(shards: Mapping[Shard, ReplayedLog]) -> list[str]:
     """Describe the transactions that are partially applied once every shard with a vote has the commit."""
     partial = list(_partial_transactions(shards))
-    losses = partial[:LISTED_MAX]
-    if len(partial) > LISTED_MAX:
-        losses.append(f"{len(partial) - LISTED_MAX} more transactions are partially applied.")
+    listed = sum(size <= LISTED_SIZE_BYTES_MAX for size in accumulate(map(len, partial)))
+    losses = partial[:listed]
+    if len(partial) > listed:
+        losses.append(f"{len(partial) - listed} more transactions are partially applied.")
     if partial:
         losses.append(
             "The keys and values of the missing parts are lost. Use the listed keys to identify each "

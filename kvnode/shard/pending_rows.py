@@ -66,6 +66,8 @@ class PendingWriteRows:
         """Make the next flush rewrite every row, because a snapshot repairs only the replicated rows."""
         self._stored = dict.fromkeys(self._stored, False)
         self.stored_up_to = {}
+        self._in_flush = dict.fromkeys(self._in_flush, False)  # A running flush has skipped the stored rows.
+        self._in_flush_up_to = {}
 
     @readable("a stored pending eventual write")
     def read(self, rows: Iterable[tuple[bytes, bytes]]) -> list[Write]:

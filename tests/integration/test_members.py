@@ -183,9 +183,9 @@ def test_playground_removes_a_node_that_dies_during_its_removal(
 
     monkeypatch.setattr(Playground, "wait_removed", kill_and_wait)
     with pytest.raises(SystemExit) as ended:
-        program(["cluster", "remove", "n4", "--timeout", "30", "--dir", str(filled.directory)])
+        program(["cluster", "remove", "n4", "-o", "json", "--timeout", "30", "--dir", str(filled.directory)])
     assert ended.value.code == 0
-    assert "n4 was not running" in capsys.readouterr().err
+    assert "n4 was not running" in json.loads(capsys.readouterr().out)["warnings"][0]
 
 
 def test_playground_outlives_the_removal_of_a_node(filled: Playground) -> None:

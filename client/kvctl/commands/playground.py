@@ -353,7 +353,7 @@ def remove(
         playground.forget(name)
     seconds = time.monotonic() - began
     return Result(
-        {"name": name, "seconds": round(seconds, 3)},
+        {"name": name, "seconds": round(seconds, 3), "warnings": warnings},
         [f"{name} removed in {duration_text(seconds)}", *map(Notice, warnings)],
     )
 

@@ -14,9 +14,11 @@ from kvapi.v1 import cluster_pb2, kv_pb2
 from kvclient import AsyncClient
 from kvnode import limits, rules
 from kvnode.protocol.eventual.pending import PendingWrites
+from kvnode.protocol.eventual.write import Write
 from kvnode.runtime import shard_gc
-from kvnode.shard.pending_rows import LOCAL
+from kvnode.shard.pending_rows import LOCAL, PendingWriteRows
 from kvnode.shard.row_layout import DATA, after_prefix
+from kvnode.types import Origin
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.workloads.membership import Operators
 from tests.support.node_services import cluster_service
@@ -166,7 +168,8 @@ async def test_removal_reads_a_backlog_in_steps(cluster: SimulatedCluster, kv: A
             steps[-1] += row[0].startswith(LOCAL)
             yield row
 
-    store = Mock(wraps=node.env.store, scan=scan_and_count)  # The simulator's own scans do not count.
+    # The simulator's own scans do not count.
+    store = Mock(wraps=node.env.store, scan=scan_and_count, corrupt_shards={})
     with (
         patch.object(node.membership.replica_manager, "store", store),
         patch.object(node.core.replica_set, "_store", store),
@@ -315,3 +318,14 @@ async def test_row_that_turns_corrupt_during_a_long_handoff_is_rewritten(
         assert not store.corrupt_shards
         restart(cluster, name)
     await assert_sum(kv, b"2")
+
+
+def test_row_that_is_found_corrupt_during_a_flush_is_rewritten_by_the_next() -> None:
+    writes = [Write(Origin("n1", 1), 1, 1, 0, b"k", 1)]
+    rows = PendingWriteRows()
+    first = rows.due(writes)
+    rows.on_flushed()
+    assert not rows.due(writes)
+    rows.on_corrupt()
+    rows.on_flushed()
+    assert rows.due(writes) == first

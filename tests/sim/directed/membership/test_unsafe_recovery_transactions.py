@@ -13,6 +13,7 @@ from kvclient import AsyncClient
 from kvcommon.hashing import shard_of
 from kvnode.backup.salvage import Salvage, SurvivingDataDir
 from kvnode.codec.messages import Command
+from kvnode.membership import replayed_log
 from kvnode.membership.unsafe_recovery import force_new_cluster, read_survivor
 from kvnode.storage.records import EntryRecord
 from kvnode.storage.wal import Wal
@@ -121,3 +122,9 @@ def test_forced_cluster_rejects_a_request_that_began_after_the_survivor_stopped(
 
     with checker_disabled():  # The recovery loses committed entries on purpose.
         test()
+
+
+def test_report_lists_all_transactions_that_fit_into_a_backup(monkeypatch: pytest.MonkeyPatch) -> None:
+    lines = ["x" * (replayed_log.LISTED_SIZE_BYTES_MAX // 1000)] * 1002
+    monkeypatch.setattr(replayed_log, "_partial_transactions", lambda shards: lines)
+    assert replayed_log.transaction_losses({})[1000] == "2 more transactions are partially applied."
