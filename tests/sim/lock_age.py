@@ -57,7 +57,7 @@ class LockAge:
         self._polled_at: Seconds = -1.0
         self._healthy: dict[Shard, _Healthy] = {}
         self._disconnected_at: dict[tuple[NodeName, NodeName], Seconds] = {}
-        """The last time at which each pair of nodes was seen without a good link."""
+        """The last time at which each pair of nodes was seen without a good link, or with the second down."""
         self._prepared_since: dict[tuple[Shard, Txn], Seconds] = {}
         """The time since which the leader of a healthy shard has had each transaction prepared."""
 
@@ -87,16 +87,16 @@ class LockAge:
             self._healthy.clear()
         self._polled_at = now
         for ends in itertools.permutations(world.nodes, 2):
-            if not self._has_good_link(*ends):
+            if not (self._has_good_link(*ends) and world.nodes[ends[1]].node is not None):
                 self._disconnected_at[ends] = now
         known = self._healthy
         self._healthy = {}
         for shard in range(world.config.cluster.shards):
-            leader = self._leader(shard)
-            if leader is not None:
+            found = self._health(shard)
+            if found is not None:
                 before = known.get(shard)
-                same = before is not None and before[:2] == leader
-                self._healthy[shard] = before if before is not None and same else _Healthy(*leader, now)
+                since = before.since if before is not None and before[:2] == found[:2] else now
+                self._healthy[shard] = _Healthy(found.leader, found.term, max(since, found.since))
         prepared_since = self._prepared_since
         self._prepared_since = {}
         for shard, healthy in self._healthy.items():
@@ -133,7 +133,11 @@ class LockAge:
 
     # ---- Shard health ----
 
-    def _leader(self, shard: Shard) -> tuple[NodeName, Term] | None:
+    def _health(self, shard: Shard) -> _Healthy | None:
+        """Return the shard's leader, and the time since which it has had good links to its present majority.
+
+        An append that a cut or a power loss has dropped occupies the pipeline until its timeout.
+        """
         world = self._world
         for sim in world.nodes.values():
             replica = sim.node.replicas.get(shard) if sim.node is not None else None
@@ -154,9 +158,12 @@ class LockAge:
                 for other in replicating
                 if self._is_healthy(other) and self._has_good_link(sim.name, other.name)
             ]
-            responsive = [sim.name, *(other.name for other in reached)]
-            if is_majority(raft.configuration, responsive) and self._is_good(world.network.quality):
-                return sim.name, raft.term
+            links = [(self._disconnected_at.get((sim.name, each.name), 0.0), each.name) for each in reached]
+            responsive = []
+            for since, name in [(0.0, sim.name), *sorted(links)]:
+                responsive.append(name)
+                if is_majority(raft.configuration, responsive) and self._is_good(world.network.quality):
+                    return _Healthy(sim.name, raft.term, since)
         return None
 
     @staticmethod

@@ -232,6 +232,25 @@ def test_lock_age_counts_from_when_the_leaders_reconnected() -> None:
     assert world.rules
 
 
+@pytest.mark.parametrize("is_down", [False, True], ids=["cut", "down"])
+def test_lock_age_counts_from_the_return_of_a_follower_that_the_majority_needs(is_down: bool) -> None:
+    """n2 returns just as n3 fails, so no poll sees the shard without a majority."""
+    world = FakeWorld()
+    age = LockAge(world)  # type: ignore[arg-type]
+    node = world.nodes["n2"].node
+    world.nodes["n2"].node = None if is_down else node
+    world._link("n1", "n2").is_partitioned = not is_down
+    poll_until(world, age, 5.0)
+    world.links.clear()
+    world.nodes["n2"].node = node
+    world.nodes["n3"].node = None
+    world.prepared[Txn(1, b"a")] = SimpleNamespace(command=SimpleNamespace(anchor=0, participants=[0]))
+    poll_until(world, age, 5.0 + SETTLED_AFTER + age.age_max - 0.3)
+    assert world.rules == []
+    poll_until(world, age, 5.0 + SETTLED_AFTER + age.age_max + 0.5)
+    assert world.rules
+
+
 @pytest.mark.slow
 def test_simulation_detects_stuck_locks(monkeypatch: pytest.MonkeyPatch) -> None:
     """A canary: nodes that never push a transaction leave its locks behind in a healthy cluster."""
