@@ -262,9 +262,8 @@ class ReplicaManager(Subsystem):
         # outside the lock.
         await log_discarded
         await self.sweeper.clear(shard)
-        if keeps_pending and shard in self.store.corrupt_shards:
-            replica.on_corrupt()
-            await self.flusher.flush()  # The switch deletes the local rows that are still corrupt.
+        if shard in self.store.corrupt_shards:
+            logger.error("a removed replica has a corrupt row: check the disk", shard=shard)
         while not await self._delete_rows(shard, keeps_pending):
             self.driver.on_space_wanted()
             await asyncio.sleep(FULL_RETRY_INTERVAL)
@@ -280,9 +279,8 @@ class ReplicaManager(Subsystem):
         async with self.flusher.lock:
             are_rows_left = False
             try:
-                if await self.store_worker.submit(self._switch, shard, keeps_local):
-                    logger.error("a removed replica had a corrupt row: check the disk", shard=shard)
-                    self.replica_set.stored[shard].on_corrupt()
+                local_copy = self.replica_set.stored[shard].local_copy()
+                await self.store_worker.submit(self.store.switch, shard, keeps_local, local_copy)
             except OutOfSpace:
                 are_rows_left = True
             finally:
@@ -292,12 +290,6 @@ class ReplicaManager(Subsystem):
                     del self.replica_set.tables[shard], self.replica_set.stored[shard]
                     self.sweeper.sweep(shard)
         return not are_rows_left
-
-    def _switch(self, shard: Shard, keeps_local: bool) -> bool:
-        """Switch sides on the store thread. Return True if that may have deleted corrupt local rows."""
-        is_corrupt = shard in self.store.corrupt_shards
-        self.store.switch(shard, keeps_local=keeps_local)
-        return is_corrupt
 
     async def _hand_off_pending(self, replica: Replica) -> bool:
         """Send the pending eventual writes to the remaining replicas. Return True once all are sequenced.
@@ -323,19 +315,19 @@ class ReplicaManager(Subsystem):
         return True
 
     async def _flush_pending(self, replica: Replica) -> bool:
-        """Return True if the local rows hold all pending writes and are intact. Otherwise pause first."""
-        if await self.flusher.flush():
-            try:
-                start = LOCAL
-                while start:
-                    start = self._verify_local_rows(replica.shard, start)
-                    await asyncio.sleep(0)
-            except CorruptRow:
-                replica.on_corrupt()
-            else:
-                return True
-        await asyncio.sleep(FULL_RETRY_INTERVAL)
-        return False
+        """Flush the pending writes and verify their rows. Without space, pause and return False."""
+        if not await self.flusher.flush():
+            await asyncio.sleep(FULL_RETRY_INTERVAL)
+            return False
+        try:
+            start = LOCAL
+            while start:
+                start = self._verify_local_rows(replica.shard, start)
+                await asyncio.sleep(0)
+        except CorruptRow:
+            replica.on_corrupt()
+            await self.flusher.flush()  # If this fails or leaves a corrupt key, the switch repairs the rows.
+        return True
 
     def _verify_local_rows(self, shard: Shard, start: bytes) -> bytes:
         """Read one step's rows. Return the next step's start, or b"" at the end. Raises `CorruptRow`."""

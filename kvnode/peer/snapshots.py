@@ -439,7 +439,7 @@ class Snapshots:
                     raise ValueError("the replica was removed from this node during the transfer")
                 if not self._needs(replica, request.last_index):
                     return
-                switch = partial(self.store.switch, shard, keeps_local=True)
+                switch = partial(self.store.switch, shard, keeps_local=True, local_copy=replica.local_copy())
                 await self.store_worker.submit(retry_if_full, self.disk, switch)
                 self._discard(incoming)
                 self.flusher.replaced[shard] = request.last_index

@@ -22,6 +22,10 @@ def encode_rows(rows: Iterable[FlushRow]) -> Iterator[tuple[bytes, bytes | None]
         yield key, value.encode() if isinstance(value, Write) else value
 
 
+def _key_of(write: Write) -> bytes:
+    return LOCAL + f"{write.origin.node}\0{write.origin.incarnation}\0{write.sequence}".encode()
+
+
 class PendingWriteRows:
     """Tracks which pending writes are in the store, so that a flush can drop their WAL records."""
 
@@ -46,7 +50,7 @@ class PendingWriteRows:
         pending: dict[bytes, bool] = {}
         self._in_flush_up_to = {}
         for write in writes:
-            key = LOCAL + f"{write.origin.node}\0{write.origin.incarnation}\0{write.sequence}".encode()
+            key = _key_of(write)
             pending[key] = True
             self._in_flush_up_to[write.origin] = write.sequence
             if not self._stored.get(key, False):
@@ -61,6 +65,13 @@ class PendingWriteRows:
         """Record that the store has the changes that `due` returned last."""
         self._stored = self._in_flush
         self.stored_up_to = self._in_flush_up_to
+
+    def stored_rows(self, writes: Iterable[Write]) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows that the store should have for `writes`. No flush may end meanwhile."""
+        for write in writes:
+            key = _key_of(write)
+            if key in self._stored:
+                yield key, write.encode()
 
     def on_corrupt(self) -> None:
         """Make the next flush rewrite every row, because a snapshot repairs only the replicated rows."""

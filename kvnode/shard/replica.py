@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Final, Protocol, TypeVar
 
 from kvapi.v1 import replication_pb2
@@ -510,6 +511,10 @@ class Replica:
     def local_rows(self) -> list[FlushRow]:
         """Return the changes to the rows of pending eventual writes for the next flush."""
         return self._pending_rows.due(self.pending_writes.writes())
+
+    def local_copy(self) -> Callable[[], Iterable[tuple[bytes, bytes]]]:
+        """Return the `local_copy` for `Store.switch`, which any thread may call until the next flush."""
+        return partial(self._pending_rows.stored_rows, list(self.pending_writes.writes()))
 
     def on_corrupt(self) -> None:
         """Record that a stored row of the shard is corrupt."""

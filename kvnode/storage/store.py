@@ -147,11 +147,14 @@ class Store(Protocol):
     def stage(self, shard: Shard, rows: Iterable[Row]) -> None:
         """Add inactive rows to a shard in one atomic, synced transaction. Raises the errors of `commit`."""
 
-    def switch(self, shard: Shard, keeps_local: bool) -> None:
+    def switch(
+        self, shard: Shard, keeps_local: bool, local_copy: Callable[[], Iterable[Row]] = tuple
+    ) -> None:
         """Exchange a shard's active and inactive rows in one atomic, synced transaction.
 
-        Local rows are deleted unless `keeps_local` is set, and also if they are known to be corrupt. Raises
-        the same errors as `commit`.
+        Local rows are deleted unless `keeps_local` is set. If the shard is known to be corrupt, the same
+        transaction deletes its corrupt local rows and restores the missing ones from `local_copy()`, because
+        they may exist on no other disk (invariant 11). Raises the same errors as `commit`.
         """
 
     def sweep(self, shard: Shard, size_bytes: int, pace: Pace) -> bool:
@@ -436,7 +439,9 @@ class LmdbStore:
                 while chunk := list(islice(pending, CHUNK_ROWS)):
                     cursor.putmulti(chunk)
 
-    def switch(self, shard: Shard, keeps_local: bool) -> None:
+    def switch(
+        self, shard: Shard, keeps_local: bool, local_copy: Callable[[], Iterable[Row]] = tuple
+    ) -> None:
         old = self._reader.root(shard)
         flagged = sorted({*self._flagged} ^ {shard})
         inactive_bytes = self._reader.inactive_bytes
@@ -447,6 +452,8 @@ class LmdbStore:
                 sides.delete_rows(cursor, local_root(shard), sys.maxsize, self._page_bytes, iter)
             elif shard in self.corrupt_shards:
                 sides.delete_corrupt_rows(cursor, local_root(shard))
+                for key, stored in self._stored_rows(local_root(shard), local_copy()):
+                    cursor.put(key, stored, overwrite=False)  # Rewriting intact rows would need free pages.
             sides.write_record(cursor, self._sides_version + 1, flagged, self._page_bytes)
         # The size of the old rows is unknown. They inherit that of the staged rows, as far as it is possible.
         inactive_bytes[shard] = min(inactive_bytes[shard], active_bytes)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -30,6 +30,7 @@ from kvnode.shard.row_layout import META
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.superseded import parse_operation_id
 from kvnode.storage.disk import DiskFailed, OutOfSpace
+from kvnode.storage.store import Row
 from kvnode.types import NodeName, Shard
 from tests.support.cluster_map import bootstrap_map
 from tests.support.memory_store import MemoryStore
@@ -136,13 +137,15 @@ class SimNode:
     def _watch_store(self) -> None:
         original = self.store.switch
 
-        def switch(shard: Shard, keeps_local: bool) -> None:
+        def switch(shard: Shard, keeps_local: bool, local_copy: Callable[[], Iterable[Row]] = tuple) -> None:
             is_removed = not keeps_local or self.durable.shard(shard).is_removed
             is_removal = is_removed and shard not in self.store.shards_with_inactive_rows
-            kept = {} if is_removal else dict(self.store.scan(shard, LOCAL, LOCAL_END))
+            kept = self.store.intact_local_rows(shard)
+            if shard in self.store.corrupt_shards:
+                kept |= local_copy()
             if is_removal:
                 self.durable.on_replica_removed(shard)
-            original(shard, keeps_local)
+            original(shard, keeps_local, local_copy)
             self.durable.on_replaced(shard)
             if is_removal:
                 self.world.checker.raft_invariants.check_replica_removed(self, shard)
@@ -154,7 +157,7 @@ class SimNode:
                 self.world.violate(
                     "a switch activates exactly one whole snapshot", f"{self.name}, shard {shard}: {error}"
                 )
-            if kept != dict(self.store.scan(shard, LOCAL, LOCAL_END)):
+            if kept != self.store.intact_local_rows(shard):
                 self.world.violate(
                     "a snapshot preserves replica-local rows",
                     f"{self.name}, shard {shard}: {list(kept)}",

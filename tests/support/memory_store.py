@@ -126,7 +126,9 @@ class MemoryStore:
         staged = dict(rows)
         self._install_side(shard, {~shard: _Rows(self._values(~shard) | staged)}, _size_of(staged))
 
-    def switch(self, shard: Shard, keeps_local: bool) -> None:
+    def switch(
+        self, shard: Shard, keeps_local: bool, local_copy: Callable[[], Iterable[tuple[bytes, bytes]]] = tuple
+    ) -> None:
         old = {key: value for key, value in self._values(shard).items() if not key.startswith(LOCAL_PREFIX)}
         kept = {
             key: value
@@ -135,6 +137,8 @@ class MemoryStore:
             and key not in old
             and not (type(value) is _CorruptValue and shard in self.corrupt_shards)
         }
+        if keeps_local and shard in self.corrupt_shards:
+            kept = dict(local_copy()) | kept
         active_bytes = self._size_bytes - self.usage().inactive_bytes
         self._install_side(shard, {shard: _Rows(kept | self._values(~shard)), ~shard: _Rows(old)})
         self._inactive_bytes[shard] = min(self._inactive_bytes[shard], active_bytes)
@@ -169,6 +173,14 @@ class MemoryStore:
             with suppress(CorruptRow):
                 list(self.scan(shard, b"", None))
         return b"", self._size_bytes
+
+    def intact_local_rows(self, shard: Shard) -> dict[bytes, bytes]:
+        """Return the local rows that are not corrupt, without reporting the others."""
+        return {
+            key: value
+            for key, value in self._values(shard).items()
+            if key.startswith(LOCAL_PREFIX) and type(value) is not _CorruptValue
+        }
 
     def corrupt(self, shard: Shard, key: bytes) -> None:
         """Corrupt a row, so that it fails its checksum until it is written again."""

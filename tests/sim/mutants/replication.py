@@ -189,8 +189,8 @@ MUTANTS = (
         (
             Change(
                 SNAPSHOTS,
-                "self.store.switch, shard, keeps_local=True)",
-                "self.store.switch, shard, keeps_local=False)",
+                "self.store.switch, shard, keeps_local=True,",
+                "self.store.switch, shard, keeps_local=False,",
             ),
         ),
     ),

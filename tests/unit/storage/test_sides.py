@@ -16,6 +16,7 @@ from kvnode.limits import SHARDS_MAX
 from kvnode.storage import sides
 from kvnode.storage.long_keys import path_of
 from kvnode.storage.store import LmdbStore, Row, Store
+from kvnode.storage.store_reader import local_root
 from tests.support.memory_store import MemoryStore
 from tests.support.snapshot_rows import replace_rows, sweep_all
 from tests.unit.storage.test_checksums import opened, scrubbed
@@ -269,6 +270,26 @@ def test_zeroed_rows_within_a_shard_count_for_it_and_are_repaired(tmp_path: Path
             pass
         assert not scrubbed(store)
         assert [rows_of(store, shard) for shard in range(3)] == [OLD[:20], NEW, OLD[:20]]
+
+
+@pytest.mark.parametrize("row", [0, 150, 299])
+@pytest.mark.parametrize("part", ["prefix", "key", "value", "zeros"])
+def test_switch_restores_a_corrupt_local_row(tmp_path: Path, row: int, part: str) -> None:
+    local = [(b"l%03d" % number, b"pending %d" % number) for number in range(300)]
+    with opened(tmp_path) as store:
+        store.commit({0: OLD, 1: [*OLD, *local], 2: OLD})
+    if part == "zeros":
+        zero(tmp_path, local_root(1), [local[row]])
+    else:
+        flip(tmp_path, local_root(1) + b"".join(local[row]), {"prefix": 1, "key": 3, "value": -1}[part], 0x40)
+    with opened(tmp_path) as store:
+        with pytest.raises(CorruptRow):
+            rows_of(store, 1)
+        store.switch(1, keeps_local=True, local_copy=lambda: local)
+        for neighbor in scrubbed(store) - {1}:  # A zeroed row at an edge may also be a neighbor's.
+            replace_rows(store, neighbor, OLD)
+    with opened(tmp_path) as store:
+        assert rows_of(store, 1) == local
 
 
 def zero(directory: Path, root: bytes, rows: list[Row], *, only_keys: bool = False) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from typing import Any
 from unittest.mock import Mock, patch
 
@@ -18,6 +18,7 @@ from kvnode.protocol.eventual.write import Write
 from kvnode.runtime import shard_gc
 from kvnode.shard.pending_rows import LOCAL, PendingWriteRows
 from kvnode.shard.row_layout import DATA, after_prefix
+from kvnode.storage.disk import OutOfSpace
 from kvnode.types import Origin
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.workloads.membership import Operators
@@ -318,6 +319,39 @@ async def test_row_that_turns_corrupt_during_a_long_handoff_is_rewritten(
         assert not store.corrupt_shards
         restart(cluster, name)
     await assert_sum(kv, b"2")
+
+
+@pytest.mark.parametrize("cause", ["removal", "repair"])
+@pytest.mark.interpreted
+@on_simulated_cluster()
+async def test_corrupt_only_copy_is_durable_again_without_a_flush(
+    cluster: SimulatedCluster, kv: AsyncClient, cause: str
+) -> None:
+    """A switch deletes the corrupt row. The store has no room for a flush, and then the power fails."""
+    name = next(name for name in cluster.nodes if name != cluster.leader().name)
+    node = cluster.node(name)
+    store = cluster.nodes[name].store
+
+    async def corrupt_a_row(shard: int) -> None:
+        store.corrupt(shard, next(iter(store.scan(shard, LOCAL, None)))[0])
+        store.corrupt_shards[shard] = "a scrub has found the row"
+        patches.enter_context(patch.object(store, "commit", side_effect=OutOfSpace("full")))
+
+    with ExitStack() as patches:
+        patches.enter_context(patch.object(PendingWrites, "on_batch", return_value=[]))
+        for _ in range(3):
+            await cluster.stub(name).Increment(INCREMENT, timeout=1)
+        if cause == "removal":
+            patches.enter_context(patch.object(node.storage.sweeper, "clear", corrupt_a_row))
+            remove_replica(cluster, name)
+            await cluster.until(lambda: 0 in node.replicas)
+        else:
+            await node.storage.flusher.flush()
+            await corrupt_a_row(0)
+            await cluster.until(lambda: not store.corrupt_shards)
+        assert len(list(store.scan(0, LOCAL, after_prefix(LOCAL)))) == 3
+        restart(cluster, name)
+    await assert_sum(kv, b"3")
 
 
 def test_row_that_is_found_corrupt_during_a_flush_is_rewritten_by_the_next() -> None:

@@ -152,8 +152,8 @@ async def test_stop_during_row_deletion_leaves_no_applied_position_without_rows(
     switch = node.env.store.switch
     stopping = []
 
-    def switch_and_stop(shard: int, keeps_local: bool) -> None:
-        switch(shard, keeps_local)
+    def switch_and_stop(*arguments: Any) -> None:
+        switch(*arguments)
         stopping.extend(task.cancel() for task in asyncio.all_tasks() if task.get_name() == "remove shard 0")
 
     with patch.object(node.env.store, "switch", switch_and_stop):
