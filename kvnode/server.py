@@ -122,6 +122,7 @@ def build_cluster_service(node: Node, authenticator: Authenticator, metrics: Met
         instrumentation=serving.instrumentation,
         topology=topology,
         status=StatusHandlers(
+            stored_replicas=core.replica_set.stored,
             me=node.me,
             transport_name=node.config.node.transport,
             started_at=node.started_at,

@@ -25,7 +25,7 @@ from kvnode.shard.replica import Replica
 from kvnode.storage.disk import Disk
 from kvnode.storage.store import Store
 from kvnode.storage.wal import Wal
-from kvnode.types import NodeName, Origin, Seconds
+from kvnode.types import NodeName, Origin, Seconds, Shard
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,6 +41,7 @@ class StatusHandlers:
     detector: FailureDetector
     gossiped_record: Callable[[NodeName], gossip_pb2.MemberRecord | None]
     driver: Driver
+    stored_replicas: Mapping[Shard, Replica]
     disk: Disk
     wal: Wal
     store: Store
@@ -96,6 +97,11 @@ class StatusHandlers:
             compiled=is_compiled(),
             uptime_ms=int((self.loop.time() - self.started_at) * 1000),
             shards=[self._shard_status(replica) for replica in self.driver.replicas.values()],
+            handoff_eventual=sum(
+                replica.pending_writes.size
+                for shard, replica in self.stored_replicas.items()
+                if shard not in self.driver.replicas
+            ),
             log_size_bytes=self.wal.size_bytes,
             store_size_bytes=self.store.size_bytes,
             store_used_bytes=self.space.measured.used_bytes,

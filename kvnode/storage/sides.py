@@ -39,7 +39,7 @@ _ROW_SIZE_BYTES_MIN = 20
 _FIRST_KEY = b"\1"
 """Precedes every kind of row. It is not zero, because the key would then look zeroed in shard 0."""
 MARKER = b"\xff" * checksums.SIZE_BYTES
-"""The stored value of a row that stands for zeroed rows. It fails both checksums."""
+"""The stored value of a row that stands for lost rows. It fails both checksums."""
 
 
 def read_record(env: Any, directory: str) -> tuple[int, list[Shard]]:
@@ -122,11 +122,15 @@ def prefixes_of(root: bytes) -> tuple[bytes, bytes]:
     return children_prefix(int.from_bytes(root)), root
 
 
+def edges_of(root: bytes) -> list[bytes]:
+    """Return the start and the end of each prefix of a root."""
+    return [bound for prefix in prefixes_of(root) for bound in (prefix, end_of(prefix))]
+
+
 def clear_edges(cursor: Any, root: bytes, page_bytes: int) -> None:
     """Delete the corrupt keys at the edges of an inactive side. They would fail the reads next to it."""
-    for prefix in prefixes_of(root):
-        for bound in (prefix, end_of(prefix)):
-            reorder_corrupt_keys(cursor, bound, page_bytes, root)
+    for bound in edges_of(root):
+        reorder_corrupt_keys(cursor, bound, page_bytes, root)
 
 
 @contextmanager
@@ -218,15 +222,39 @@ def _delete(cursor: Any) -> bool:
     return has_next
 
 
-def replace_zeroed_rows(cursor: Any, root: bytes, page_bytes: int, prefixes: Set[bytes]) -> list[bytes]:
-    """Replace the zeroed rows within a page of a root's edges by markers, and return the markers' keys.
+def keys_out_of_order(cursor: Any, start: bytes, end: bytes, page_bytes: int) -> list[bytes]:
+    """Return both keys of each adjacent pair that is out of order within a page of [start, end]."""
+    rows_max = page_bytes // _ROW_SIZE_BYTES_MIN
+    if not seek(cursor, start, False):
+        return []
+    keys = list(islice(cursor.iterprev(True, False), rows_max))[:0:-1]
+    seek(cursor, start, False)
+    following = cursor.iternext(True, False)
+    while chunk := list(islice(following, rows_max)):
+        keys += chunk
+        if min(chunk[1:], default=end) >= end:
+            break
+    return sorted({key for pair in pairwise(keys) if pair[0] >= pair[1] for key in pair})
+
+
+def mark_after(cursor: Any, key: bytes) -> bytes:
+    """Put a marker directly after `key`, and return the marker's key."""
+    marker = _key_after(key)
+    cursor.put(marker, MARKER, overwrite=False)
+    return marker
+
+
+def replace_zeroed_rows(
+    cursor: Any, bounds: Iterable[bytes], page_bytes: int, prefixes: Set[bytes]
+) -> list[bytes]:
+    """Replace the zeroed rows within a page of `bounds` by markers, and return the markers' keys.
 
     A zeroed row may have had any prefix from that of the previous intact key to that of the next one. Each of
     those that is in `prefixes` gets a marker, which fails the same reads until its own shard is repaired.
     """
     rows_max = page_bytes // _ROW_SIZE_BYTES_MIN
     markers: list[bytes] = []
-    for bound in [bound for prefix in prefixes_of(root) for bound in (prefix, end_of(prefix))]:
+    for bound in bounds:
         for iterate in (cursor.iterprev, cursor.iternext):
             if not seek(cursor, bound, False):
                 continue

@@ -22,7 +22,7 @@ import errno
 import os
 import sys
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from itertools import islice
@@ -381,30 +381,71 @@ class LmdbStore:
         deleted_rows = 0
         with self._transaction(*(("commit", shard) for shard in rows)) as (txn, cursor):
             for shard, changes in rows.items():
-                side = self._reader.root(shard)
-                local = local_root(shard)
-                long_size_bytes = LINK_SIZE_BYTES - len(side)
-                pending = iter(changes)
-                while chunk := list(islice(pending, CHUNK_ROWS)):
-                    puts: list[Row] = []
-                    for key, value in chunk:
-                        prefix = local if key[:1] == LOCAL_PREFIX else side
-                        if len(key) >= long_size_bytes:
-                            deleted_rows += self._change_long(txn, cursor, prefix, key, value)
-                            continue
-                        if self._copy is not None:
-                            self._copy.on_change(prefix + key)
-                        if value is not None:
-                            puts.append(self._stored(prefix + key, value))
-                            continue
-                        # Apply the pending puts first, because they may include this key.
-                        if puts:
-                            cursor.putmulti(puts)
-                            puts = []
-                        deleted_rows += txn.delete(prefix + key)
+                deleted_rows += self._change_shard(txn, cursor, shard, iter(changes))
+        self._deleted_rows += deleted_rows
+
+    def _change_shard(
+        self, txn: lmdb.Transaction, cursor: Any, shard: Shard, changes: Iterator[tuple[bytes, bytes | None]]
+    ) -> int:
+        """Write and delete rows of one shard. Return the number of LMDB rows that were deleted."""
+        side = self._reader.root(shard)
+        local = local_root(shard)
+        long_size_bytes = LINK_SIZE_BYTES - len(side)
+        unchecked = {side, local}
+        deleted_rows = 0
+        while chunk := list(islice(changes, CHUNK_ROWS)):
+            puts: list[Row] = []
+            for key, value in chunk:
+                is_local = key[:1] == LOCAL_PREFIX
+                root = local if is_local else side
+                if root in unchecked:
+                    unchecked.remove(root)
+                    self._restore_order(cursor, root, is_local)
+                if len(key) >= long_size_bytes:
+                    deleted_rows += self._change_long(txn, cursor, root, key, value)
+                    continue
+                if self._copy is not None:
+                    self._copy.on_change(root + key)
+                if value is None:
+                    # Apply the pending puts first, because they may include this key.
                     if puts:
                         cursor.putmulti(puts)
-        self._deleted_rows += deleted_rows
+                        puts = []
+                    deleted_rows += txn.delete(root + key)
+                elif is_local:
+                    self._put_local(cursor, root + key, value)
+                else:
+                    puts.append(self._stored(root + key, value))
+            cursor.putmulti(puts)
+        return deleted_rows
+
+    def _restore_order(self, cursor: Any, root: bytes, is_local: bool) -> None:
+        """Keep corrupt keys from misdirecting the writes to a root in a way that a repair would not undo.
+
+        A repair replaces a whole side, so only its edges matter. It keeps the local rows, so all of them do.
+        """
+        prefixes = [
+            prefix for prefix in sides.prefixes_of(root) if prefix == root or prefix in self._prefixes
+        ]
+        ranges = [(prefix, prefix + b"\xff" * 8) for prefix in prefixes]  # The last root has no successor.
+        for start, end in ranges if is_local else [(edge, edge) for edges in ranges for edge in edges]:
+            if keys := sides.keys_out_of_order(cursor, start, end, self._page_bytes):
+                self.discard_compaction()
+                self._replace_zeroed_rows(cursor, keys)
+                for key in keys:
+                    sides.reorder_corrupt_keys(cursor, key, self._page_bytes)
+
+    def _replace_zeroed_rows(self, cursor: Any, bounds: Iterable[bytes]) -> None:
+        # The rows outside all shards need no marker. They are events, or a switch rewrites them.
+        prefixes = {prefix for prefix in self._prefixes if prefix < _SCRATCH_KEY[:2]}
+        for key in sides.replace_zeroed_rows(cursor, bounds, self._page_bytes, prefixes):
+            self._reader.record_corruption(key, sides.MARKER)
+
+    def _put_local(self, cursor: Any, key: bytes, value: bytes) -> None:
+        """Write a local row. No read has verified its place, where another row's corrupt key may be."""
+        replaced = cursor.replace(*self._stored(key, value))
+        if replaced is not None and not checksums.is_key_intact(key, replaced):
+            self._reader.record_corruption(sides.mark_after(cursor, key), sides.MARKER)
 
     def _change_long(
         self, txn: lmdb.Transaction, cursor: Any, root: bytes, key: bytes, value: bytes | None
@@ -494,11 +535,8 @@ class LmdbStore:
         before = used_bytes(self._env)
         try:
             with self._transaction((kind, shard)) as (txn, cursor):
-                # The rows outside all shards need no marker. They are events, or a switch rewrites them.
-                prefixes = {prefix for prefix in self._prefixes if prefix < _SCRATCH_KEY[:2]}
                 for root in roots:
-                    for key in sides.replace_zeroed_rows(cursor, root, self._page_bytes, prefixes):
-                        self._reader.record_corruption(key, sides.MARKER)
+                    self._replace_zeroed_rows(cursor, sides.edges_of(root))
                 yield txn, cursor
         except OutOfSpace:
             self._trim_file()
@@ -539,7 +577,7 @@ class LmdbStore:
                             )
                         elif key > after:
                             after = key
-                            if checked >= size_bytes:
+                            if checked >= size_bytes and _can_resume_after(txn, (key, value)):
                                 return after, checked
         except lmdb.Error as error:
             raise self._reader.read_error(error) from error
@@ -743,3 +781,9 @@ def successor(prefix: bytes) -> bytes | None:
     """Return the smallest key after all keys that start with `prefix`, or None if there is none."""
     stripped = prefix.rstrip(b"\xff")
     return stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else None
+
+
+def _can_resume_after(txn: lmdb.Transaction, row: Row) -> bool:
+    """Return False if a corrupt key misdirects the search for `row`. The next slice could skip that key."""
+    with txn.cursor() as cursor:
+        return seek(cursor, row[0] + b"\0", False) and cursor.item() == row

@@ -74,7 +74,7 @@ def nodes_table(nodes: Nodes) -> Table:
         sizes = (response.free_bytes, response.log_size_bytes, response.store_size_bytes)
         limit_bytes = response.store_limit_bytes
         used = f"{response.store_used_bytes / limit_bytes:.0%}" if limit_bytes else "-"
-        pending = sum(shard.pending_eventual for shard in response.shards)
+        pending = response.handoff_eventual + sum(shard.pending_eventual for shard in response.shards)
         rows.append(
             [
                 name,

@@ -262,6 +262,8 @@ async def test_shard_is_listed_as_leaving_until_its_handoff_ends(
 
     async with drained_with_pending_write(cluster) as name:
         assert await leaving() == [[name]] * 4
+        status = await cluster_service(cluster.node(name)).status.status(cluster_pb2.StatusRequest())
+        assert status.handoff_eventual == 1
     assert await leaving() == [[]] * 4
 
 
