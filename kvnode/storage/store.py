@@ -45,7 +45,7 @@ from kvnode.storage.write_back import DATA_NAME, NO_SPACE, Start, WriteBack, und
 from kvnode.types import LOCAL_PREFIX, META_KEY, Extent, Shard, Span, Tree
 
 CHUNK_ROWS = 64
-"""The number of rows written or deleted per batch, which takes up to half a millisecond."""
+"""The number of rows written per batch, which takes up to half a millisecond."""
 YIELD_S = 0.0002
 """The shortest sleep that hands the GIL to the event loop's thread.
 
@@ -381,43 +381,20 @@ class LmdbStore:
         deleted_rows = 0
         with self._transaction(*(("commit", shard) for shard in rows)) as (txn, cursor):
             for shard, changes in rows.items():
-                deleted_rows += self._change_shard(txn, cursor, shard, iter(changes))
+                side = self._reader.root(shard)
+                local = local_root(shard)
+                unchecked = {side, local}
+                for key, value in changes:
+                    is_local = key[:1] == LOCAL_PREFIX
+                    root = local if is_local else side
+                    if root in unchecked:
+                        unchecked.remove(root)
+                        self._restore_order(cursor, root, is_local)
+                    if len(root) + len(key) >= LINK_SIZE_BYTES:
+                        deleted_rows += self._change_long(txn, cursor, root, key, value)
+                    else:
+                        deleted_rows += self._change(cursor, root + key, value)
         self._deleted_rows += deleted_rows
-
-    def _change_shard(
-        self, txn: lmdb.Transaction, cursor: Any, shard: Shard, changes: Iterator[tuple[bytes, bytes | None]]
-    ) -> int:
-        """Write and delete rows of one shard. Return the number of LMDB rows that were deleted."""
-        side = self._reader.root(shard)
-        local = local_root(shard)
-        long_size_bytes = LINK_SIZE_BYTES - len(side)
-        unchecked = {side, local}
-        deleted_rows = 0
-        while chunk := list(islice(changes, CHUNK_ROWS)):
-            puts: list[Row] = []
-            for key, value in chunk:
-                is_local = key[:1] == LOCAL_PREFIX
-                root = local if is_local else side
-                if root in unchecked:
-                    unchecked.remove(root)
-                    self._restore_order(cursor, root, is_local)
-                if len(key) >= long_size_bytes:
-                    deleted_rows += self._change_long(txn, cursor, root, key, value)
-                    continue
-                if self._copy is not None:
-                    self._copy.on_change(root + key)
-                if value is None:
-                    # Apply the pending puts first, because they may include this key.
-                    if puts:
-                        cursor.putmulti(puts)
-                        puts = []
-                    deleted_rows += txn.delete(root + key)
-                elif is_local:
-                    self._put_local(cursor, root + key, value)
-                else:
-                    puts.append(self._stored(root + key, value))
-            cursor.putmulti(puts)
-        return deleted_rows
 
     def _restore_order(self, cursor: Any, root: bytes, is_local: bool) -> None:
         """Keep corrupt keys from misdirecting the writes to a root in a way that a repair would not undo.
@@ -441,11 +418,15 @@ class LmdbStore:
         for key in sides.replace_zeroed_rows(cursor, bounds, self._page_bytes, prefixes):
             self._reader.record_corruption(key, sides.MARKER)
 
-    def _put_local(self, cursor: Any, key: bytes, value: bytes) -> None:
-        """Write a local row. No read has verified its place, where another row's corrupt key may be."""
-        replaced = cursor.replace(*self._stored(key, value))
-        if replaced is not None and not checksums.is_key_intact(key, replaced):
+    def _change(self, cursor: Any, key: bytes, value: bytes | None) -> int:
+        """Write or delete an LMDB row. Return the number of rows that were deleted."""
+        if self._copy is not None:
+            self._copy.on_change(key)
+        old = cursor.pop(key) if value is None else cursor.replace(*self._stored(key, value))
+        if old is not None and not checksums.is_key_intact(key, old):
+            # This may have been another row, whose corrupt key equals `key`.
             self._reader.record_corruption(sides.mark_after(cursor, key), sides.MARKER)
+        return int(value is None and old is not None)
 
     def _change_long(
         self, txn: lmdb.Transaction, cursor: Any, root: bytes, key: bytes, value: bytes | None
@@ -453,15 +434,14 @@ class LmdbStore:
         """Write or delete a long key with its links. Return the number of LMDB rows that were deleted."""
         links, last = path_of(root, key)
         if self._copy is not None:
-            for changed in (*(link for link, _ in links), last):
-                self._copy.on_change(changed)
+            for link, _ in links:
+                self._copy.on_change(link)
         if value is not None:
             for link, _ in links:
                 # Overwriting a link would copy its page for nothing.
                 txn.put(*self._stored(link, b""), overwrite=False)
-            txn.put(*self._stored(last, value))
-            return 0
-        deleted_rows = int(txn.delete(last))
+            return self._change(cursor, last, value)
+        deleted_rows = self._change(cursor, last, None)
         for link, child in reversed(links):
             if not is_empty(cursor, child):
                 break
@@ -751,6 +731,8 @@ class LmdbStore:
 
     def _release_pages(self) -> None:
         """Commit a no-op, because LMDB reuses the pages that a commit frees only after the next commit."""
+        if self._copy is not None:
+            self._copy.on_change(_SCRATCH_KEY)
         with suppress(lmdb.Error), self._committing() as txn:
             txn.put(*self._stored(_SCRATCH_KEY, b""))
 

@@ -51,12 +51,17 @@ def test_rows_that_are_written_around_a_corrupt_key_are_all_there_after_the_repa
         assert_repairable(store, dict.fromkeys(range(3), old) | {written: old + new})
 
 
-def test_pending_write_does_not_hide_a_corrupt_key_that_equals_its_own(tmp_path: Path) -> None:
-    rows = numbered(b"l", range(8))
+@pytest.mark.parametrize("kind", [b"d", b"l", b"d" * 600], ids=["replicated", "local", "long"])
+@pytest.mark.parametrize("value", [b"value", None])
+def test_write_does_not_hide_a_corrupt_key_that_equals_its_own(
+    tmp_path: Path, kind: bytes, value: bytes | None
+) -> None:
+    rows = numbered(kind, range(6))
+    key = kind + b"0007"
     with opened(tmp_path) as store:
-        store.commit({0: rows[:6]})
-    flip(tmp_path, b"l0005value", 4, 0x02)
+        store.commit({0: rows})
+    flip(tmp_path, b"0005value", 3, 0x02)
     with opened(tmp_path) as store:
-        store.commit({0: rows[6:]})
+        store.commit({0: [(key, value)]})
     with opened(tmp_path) as store:
-        assert_repairable(store, {0: rows})
+        assert_repairable(store, {0: rows if value is None else [*rows, (key, value)]})

@@ -98,3 +98,14 @@ def test_snapshots_need_room_for_one_more_copy_of_the_shard(store: LmdbStore, va
         sweep_all(store, 0, STEP_SIZE_BYTES)
     assert store.usage().used_bytes < 1.1 * copy_bytes
     assert store.size_bytes < 2.4 * copy_bytes
+
+
+def test_commit_that_does_not_fit_does_not_fail_a_running_compaction(tmp_path: Path) -> None:
+    with closing(LmdbStore(tmp_path, MIB)) as store:
+        store.commit({65_535: [(b"e%04d" % number, bytes(100)) for number in range(1000)]})
+        store.begin_compaction()
+        assert store.compact(1000, iter) is not None
+        with pytest.raises(OutOfSpace):
+            store.commit({0: [(b"d", bytes(2 * MIB))]})
+        while store.compact(MIB, iter) is not None:
+            pass
