@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Set
 from contextlib import contextmanager
-from itertools import islice, pairwise
+from itertools import islice, pairwise, takewhile
 from typing import Any
 
 import lmdb
@@ -222,19 +222,29 @@ def _delete(cursor: Any) -> bool:
     return has_next
 
 
-def keys_out_of_order(cursor: Any, start: bytes, end: bytes, page_bytes: int) -> list[bytes]:
-    """Return both keys of each adjacent pair that is out of order within a page of [start, end]."""
-    rows_max = page_bytes // _ROW_SIZE_BYTES_MIN
-    if not seek(cursor, start, False):
+def keys_out_of_order(cursor: Any, prefix: bytes, page_bytes: int, *, checks_inside: bool) -> list[bytes]:
+    """Return both keys of each adjacent pair that is out of order within a page before or after a prefix."""
+    end = prefix + b"\xff" * 8  # The last prefix has no successor.
+    if not seek(cursor, prefix, False):
         return []
-    keys = list(islice(cursor.iterprev(True, False), rows_max))[:0:-1]
-    seek(cursor, start, False)
-    following = cursor.iternext(True, False)
-    while chunk := list(islice(following, rows_max)):
-        keys += chunk
-        if min(chunk[1:], default=end) >= end:
+    pairs = list(pairwise(reversed(_page_of(cursor.iterprev(True, False), page_bytes))))
+    seek(cursor, prefix, False)
+    stop = end if checks_inside else prefix
+    pairs += takewhile(lambda pair: min(pair) < stop, pairwise(cursor.iternext(True, False)))
+    seek(cursor, end, False)
+    pairs += pairwise(_page_of(cursor.iternext(True, False), page_bytes))
+    return sorted({key for pair in pairs if pair[0] >= pair[1] for key in pair})
+
+
+def _page_of(keys: Iterator[bytes], page_bytes: int) -> list[bytes]:
+    """Return the first key, and at least as many further keys as fit into a page."""
+    taken = [next(keys)]
+    for key in keys:
+        taken.append(key)
+        page_bytes -= _ROW_SIZE_BYTES_MIN + len(key[2:])
+        if page_bytes < 0:
             break
-    return sorted({key for pair in pairwise(keys) if pair[0] >= pair[1] for key in pair})
+    return taken
 
 
 def mark_after(cursor: Any, key: bytes) -> bytes:
