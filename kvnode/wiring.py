@@ -586,7 +586,9 @@ def build_serving(
         proposer=proposer,
         local=local,
         router=router,
-        replaced_leaders=ReplacedLeaders(peers.relay, core.shard_map, replicas, detector.is_silent),
+        replaced_leaders=ReplacedLeaders(
+            peers.relay, core.shard_map, replicas, detector.is_silent, detector.is_unreachable
+        ),
         contention=services.contention,
         activity=services.activity,
         two_phase=two_phase,

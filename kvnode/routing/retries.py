@@ -52,6 +52,7 @@ class ReplacedLeaders(Subsystem):
     shard_map: ShardMap
     replicas: Mapping[Shard, Replica]
     is_silent: Callable[[NodeName], bool]
+    is_unreachable: Callable[[NodeName], bool]
 
     def tick(self) -> None:
         """Check the calls in flight."""
@@ -62,7 +63,9 @@ class ReplacedLeaders(Subsystem):
         replica = self.replicas.get(shard)
         if replica is None:  # This node does not learn of elections, so any other replica will do.
             has_other = any(not self.is_silent(name) for name in self.shard_map.replicas[shard])
-            return 0.0 if self.is_silent(peer) and has_other else None
-        if replica.raft.leader in ("", peer):
+            is_replaced = has_other and self.is_silent(peer)
+        else:
+            is_replaced = replica.raft.leader not in ("", peer)
+        if not is_replaced:
             return None
-        return 0.0 if self.is_silent(peer) else REPLACED_WAIT_MAX
+        return 0.0 if self.is_unreachable(peer) else REPLACED_WAIT_MAX
