@@ -587,7 +587,7 @@ def build_serving(
         local=local,
         router=router,
         replaced_leaders=ReplacedLeaders(
-            peers.relay, core.shard_map, replicas, detector.is_silent, detector.is_unreachable
+            peers.relay, core.shard_map, replicas, detector.is_silent, detector.is_stopping
         ),
         contention=services.contention,
         activity=services.activity,

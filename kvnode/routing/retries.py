@@ -52,7 +52,7 @@ class ReplacedLeaders(Subsystem):
     shard_map: ShardMap
     replicas: Mapping[Shard, Replica]
     is_silent: Callable[[NodeName], bool]
-    is_unreachable: Callable[[NodeName], bool]
+    is_stopping: Callable[[NodeName], bool]
 
     def tick(self) -> None:
         """Check the calls in flight."""
@@ -68,4 +68,4 @@ class ReplacedLeaders(Subsystem):
             is_replaced = replica.raft.leader not in ("", peer)
         if not is_replaced:
             return None
-        return 0.0 if self.is_unreachable(peer) else REPLACED_WAIT_MAX
+        return 0.0 if self.is_silent(peer) and not self.is_stopping(peer) else REPLACED_WAIT_MAX

@@ -9,7 +9,7 @@ from kvapi.v1 import kv_pb2
 from kvctl.playground.cluster import Playground
 from tests.integration.test_members import kvctl, wait_for_rebalance
 from tests.support import downtime, harness
-from tests.support.cluster import start_cluster
+from tests.support.cluster import STABLE_LEADERS, start_cluster
 
 SIZES = [int(size) for size in os.environ.get("KVNODE_TEST_SIZES", "3,5,1").split(",")]
 """The successive cluster sizes. `3,5,9,3,1` takes more than a minute on two cores."""
@@ -50,7 +50,9 @@ async def watch_through_each_node(cluster: Playground) -> None:
 
 async def test_cluster_grows_and_shrinks_under_load_without_errors() -> None:
     """Every operation is acknowledged and applied exactly once, and all replicas converge."""
-    with start_cluster(nodes=1, shards=4) as cluster:
+    # A node that a busy machine stalls for a second would count as frozen, and its writes as unknown.
+    timeouts = {name: value for name, value in STABLE_LEADERS.items() if ".timeout_ms_" in name}
+    with start_cluster(nodes=1, shards=4, settings=timeouts) as cluster:
         async with harness.connect(cluster) as client:
             async with downtime.Load(client, cluster.shards, CALLERS, pause_s=0.03) as load:
                 await load.progress()

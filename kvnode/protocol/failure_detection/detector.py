@@ -376,13 +376,9 @@ class FailureDetector:
         known = self._peers.get(peer)
         return known is None or known.phase is not Phase.TRUSTED or self.reachability.links[peer].is_failing
 
-    def is_unreachable(self, peer: NodeName) -> bool:
-        """Return True if more than a failed heartbeat shows that the peer is silent.
-
-        A peer that is starting or stopping may reject a heartbeat, and yet answer the calls that it has.
-        """
-        known = self._peers.get(peer)
-        return known is None or known.phase is not Phase.TRUSTED or self._cannot_call(peer)
+    def is_stopping(self, peer: NodeName) -> bool:
+        """Return True if the peer has announced its stop. It then rejects heartbeats, but finishes calls."""
+        return peer in self._peers and self._peers[peer].left
 
     def _cannot_call(self, peer: NodeName) -> bool:
         return self.reachability.cannot_call(peer, self._now or 0.0)
