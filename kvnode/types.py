@@ -29,8 +29,6 @@ EVENTUAL: Final[int] = kv_pb2.CONSISTENCY_EVENTUAL
 SESSION: Final[int] = kv_pb2.CONSISTENCY_SESSION
 BOUNDED: Final[int] = kv_pb2.CONSISTENCY_BOUNDED
 
-DATA_PREFIX: Final = b"d"
-"""The first byte of the rows of users' keys. A shard reads such a row before it changes it."""
 LOCAL_PREFIX: Final = b"l"
 """The key prefix of local rows, which belong to one replica and which a snapshot does not replace."""
 META_KEY: Final = b"m"

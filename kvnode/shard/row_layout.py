@@ -35,9 +35,9 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from kvnode.types import DATA_PREFIX, META_KEY, Index, Span, Term
+from kvnode.types import META_KEY, Index, Span, Term
 
-DATA: Final = DATA_PREFIX
+DATA: Final = b"d"
 TOMBSTONE: Final = b"t"
 SUPERSEDED: Final = b"s"
 META: Final = META_KEY

@@ -42,7 +42,7 @@ from kvnode.storage.read_ahead import ReadAhead
 from kvnode.storage.store_copy import CopyFailed, Pace, StoreCopy, remove_copies, used_bytes
 from kvnode.storage.store_reader import StoreReader, is_empty, local_root, seek, shard_of
 from kvnode.storage.write_back import DATA_NAME, NO_SPACE, Start, WriteBack, undo_interrupted_commit
-from kvnode.types import DATA_PREFIX, LOCAL_PREFIX, META_KEY, Extent, Shard, Span, Tree
+from kvnode.types import LOCAL_PREFIX, META_KEY, Extent, Shard, Span, Tree
 
 CHUNK_ROWS = 64
 """The number of rows written per batch, which takes up to half a millisecond."""
@@ -393,7 +393,7 @@ class LmdbStore:
                     if len(root) + len(key) >= LINK_SIZE_BYTES:
                         deleted_rows += self._change_long(txn, cursor, root, key, value)
                     else:
-                        deleted_rows += self._change(txn, cursor, root + key, value, key[:1] == DATA_PREFIX)
+                        deleted_rows += self._change(cursor, root + key, value)
         self._deleted_rows += deleted_rows
 
     def _restore_order(self, cursor: Any, root: bytes, is_local: bool) -> None:
@@ -416,23 +416,18 @@ class LmdbStore:
         for key in sides.replace_zeroed_rows(cursor, bounds, self._page_bytes, prefixes):
             self._reader.record_corruption(key, sides.MARKER)
 
-    def _change(
-        self, txn: lmdb.Transaction, cursor: Any, key: bytes, value: bytes | None, was_read: bool
-    ) -> int:
+    def _change(self, cursor: Any, key: bytes, value: bytes | None) -> int:
         """Write or delete an LMDB row. Return the number of rows that were deleted.
 
-        The old row may be another one, whose corrupt key equals `key`. It is verified unless a read has done
-        so, because each further call of LMDB has to win the GIL back from a busy event loop.
+        The old row is verified, because it may be another one, whose corrupt key equals `key`.
         """
         if self._copy is not None:
             self._copy.on_change(key)
         if value is None:
-            if was_read:
-                return int(txn.delete(key))
             old = cursor.pop(key)
         else:
             row = self._stored(key, value)
-            if cursor.put(*row, overwrite=was_read):
+            if cursor.put(*row, overwrite=False):
                 return 0
             old = cursor.get(key)  # `Cursor.replace` would hold the GIL while it reads the disk.
             cursor.put(*row)
@@ -452,8 +447,8 @@ class LmdbStore:
             for link, _ in links:
                 # Overwriting a link would copy its page for nothing.
                 txn.put(*self._stored(link, b""), overwrite=False)
-            return self._change(txn, cursor, last, value, was_read=False)
-        deleted_rows = self._change(txn, cursor, last, None, was_read=False)
+            return self._change(cursor, last, value)
+        deleted_rows = self._change(cursor, last, None)
         for link, child in reversed(links):
             if not is_empty(cursor, child):
                 break

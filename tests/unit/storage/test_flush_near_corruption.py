@@ -51,7 +51,7 @@ def test_rows_that_are_written_around_a_corrupt_key_are_all_there_after_the_repa
         assert_repairable(store, dict.fromkeys(range(3), old) | {written: old + new})
 
 
-@pytest.mark.parametrize("kind", [b"s", b"l", b"d" * 600], ids=["replicated", "local", "long"])
+@pytest.mark.parametrize("kind", [b"d", b"l", b"d" * 600], ids=["replicated", "local", "long"])
 @pytest.mark.parametrize("value", [b"value", None])
 def test_write_does_not_hide_a_corrupt_key_that_equals_its_own(
     tmp_path: Path, kind: bytes, value: bytes | None
