@@ -147,6 +147,18 @@ PENDING_EVENTUAL_PER_SHARD_MAX = 65_536
 
 A partitioned node reaches this limit and then returns OVERLOADED.
 """
+PENDING_EVENTUAL_MAX = 65_536
+"""The pending eventual writes of a node above which only shards with less than an equal share accept more.
+
+Each flush examines all of them in one iteration of the event loop. Writes that a peer has accepted count, but
+are not rejected, because the leader needs them in order to reduce that peer's backlog.
+"""
+PENDING_EVENTUAL_SIZE_BYTES_MAX = 64 * 1024 * 1024
+"""The same limit for the size of those writes, which stay in memory."""
+PENDING_EVENTUAL_PER_KEY_MAX = 4_096
+"""The pending writes of a key above which a node accepts no more. A read combines them all in one step."""
+PENDING_LISTED_PER_UNIT: Final = 4
+"""The pending eventual writes that a request lists for one unit of work."""
 DEADLINE_S_MAX: Final = 3_600.0
 """A longer deadline is treated as no deadline."""
 REQUEST_WAIT_S_MAX: Final = 30.0

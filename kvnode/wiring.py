@@ -484,6 +484,7 @@ def _build_routing(
         driver,
         now,
         shard_map,
+        core.replica_set.stored,
         storage.space,
         core.replica_set.proposal_bytes,
         peers.heartbeats.is_rejected,

@@ -141,11 +141,10 @@ def collect_queues(
     )
     yield from _queue("reads", [len(replica.raft.reads) for replica in replicas], limits.READS_PER_SHARD_MAX)
     yield from _queue("locks", [locks.waiting(shard) for shard in hosted], limits.LOCK_WAITERS_PER_SHARD_MAX)
-    yield from _queue(
-        "eventual",
-        [replica.pending_writes.size for replica in replicas],
-        limits.PENDING_EVENTUAL_PER_SHARD_MAX,
-    )
+    pending = [replica.pending_writes for replica in replicas]
+    yield from _queue("eventual", [sum(writes.size for writes in pending)], limits.PENDING_EVENTUAL_MAX)
+    pending_share = sum(writes.size_bytes for writes in pending) / limits.PENDING_EVENTUAL_SIZE_BYTES_MAX
+    yield Sample(families.QUEUE_FILL, ("eventual_bytes",), pending_share)
     yield from _queue("forwards", [router.forwards_in_flight], limits.FORWARDS_IN_FLIGHT_MAX)
     yield from _queue("leader", [router.leader_waits], limits.FORWARDS_IN_FLIGHT_MAX)
     yield from _queue("transactions", [coordinators.in_flight], limits.TRANSACTIONS_COORDINATED_MAX)

@@ -6,7 +6,7 @@ A write is either rejected before it changes anything, or handed to its replica.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from kvcommon.keyspaces import prefix_of
@@ -16,6 +16,7 @@ from kvnode.cluster_version import NEW_COMMANDS
 from kvnode.codec.messages import Command, KeyspaceRequest
 from kvnode.errors import ChangeRefused, InvalidRequest, NoSpace, Overloaded, Unavailable
 from kvnode.observability.stages import WAL_QUEUE, Timeline
+from kvnode.protocol.eventual.pending import PendingWrites
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.waiter import Waiter
 from kvnode.routing import session
@@ -55,6 +56,7 @@ class Proposer:
         driver: Driver,
         clock: Callable[[], Hlc],
         shard_map: ShardMap,
+        replicas: Mapping[Shard, Replica],
         space: Space,
         proposal_bytes: ProposalBytes,
         is_rejected: Callable[[], bool],
@@ -64,6 +66,7 @@ class Proposer:
         self.driver = driver
         self._clock = clock
         self._map = shard_map
+        self._replicas = replicas
         self._space = space
         self._proposal_bytes = proposal_bytes
         self._is_rejected = is_rejected
@@ -235,18 +238,12 @@ class Proposer:
                 "which has not yet caught up with its own earlier writes; use another node",
                 shard=replica.shard,
             )
-        if replica.pending_writes.is_full:
-            raise Overloaded(
-                f"shard {replica.shard}: {limits.PENDING_EVENTUAL_PER_SHARD_MAX} eventual writes are waiting "
-                "to be committed, which is the maximum; "
-                "check that a majority of the shard's replicas is reachable",
-                shard=replica.shard,
-            )
+        self._check_backlog(replica.pending_writes, key)
         if change is not None:
             size_bytes = len(key) + (len(change) if isinstance(change, bytes) else 0)
             self._check_space(replica, ADDS, size_bytes * copies + _link_bytes(len(key)))
         else:
-            is_first = self._frees(replica, key) and not replica.pending_writes.held_at_key(key)
+            is_first = self._frees(replica, key) and not replica.pending_writes.count_at_key(key)
             self._check_space(replica, Growth.FREES if is_first else Growth.RESIDUE, len(key))
         seen = session.parsed(session_token).positions.get(replica.shard) if session_token else None
         # The session token is untrusted input, so clamp its timestamp to now + the maximum clock skew.
@@ -254,6 +251,39 @@ class Proposer:
         timeline.enter(WAL_QUEUE)
         replica.accept(key, change, above, waiter, self.driver.time(), timeline.traceparent, ttl)
         self.driver.wake(replica.shard)
+
+    def _check_backlog(self, pending: PendingWrites, key: bytes) -> None:
+        """Raise `Overloaded` if the key, its shard or this node has too many pending eventual writes."""
+        if pending.count_at_key(key) >= limits.PENDING_EVENTUAL_PER_KEY_MAX:
+            scope = "this key"
+        elif pending.is_full:
+            scope = "this shard"
+        elif self._is_backlog_full(pending):
+            scope = "all shards together"
+        else:
+            return
+        raise Overloaded(
+            f"shard {pending.shard}: on {self._me}, the eventual writes that are waiting to be committed "
+            f"have reached the limit for {scope}; write more slowly, and check with kvctl status that every "
+            "shard has a leader",
+            shard=pending.shard,
+        )
+
+    def _is_backlog_full(self, pending: PendingWrites) -> bool:
+        """Return True if the node has reached a limit on pending writes, and the shard has its share of it.
+
+        The shares keep a shard without a majority from blocking the eventual writes of the other shards.
+        """
+        replicas = self._replicas.values()
+        count_max = limits.PENDING_EVENTUAL_MAX
+        size_bytes_max = limits.PENDING_EVENTUAL_SIZE_BYTES_MAX
+        return (
+            pending.size * len(replicas) >= count_max
+            and sum(replica.pending_writes.size for replica in replicas) >= count_max
+        ) or (
+            pending.size_bytes * len(replicas) >= size_bytes_max
+            and sum(replica.pending_writes.size_bytes for replica in replicas) >= size_bytes_max
+        )
 
 
 def _check_cluster_version(operation: str, version: int) -> None:

@@ -78,7 +78,7 @@ def read_page(
             break
         if items.count == limit or items.size_bytes > size_bytes_max or work_left <= 0:
             return items.page(last)
-        work_left -= part.work
+        work_left -= part.work + part.pending_work
         last = part.key
         part.add_to(items)
         _advance(queue, part, reverse)
@@ -183,6 +183,8 @@ class _Part:
         self.key = b""
         self.work = 1
         """The work of reading the current key."""
+        self.pending_work = 0
+        """The further work of combining its pending eventual writes."""
 
     def advance(self) -> bool:
         """Move to the next key. Return False if there is none."""
@@ -238,10 +240,12 @@ class _LocalPart(_Part):
             stored = self._next_stored()
         self._ahead = None
         self._is_pending = False
+        self.pending_work = 0
         pending = self._pending
         if pending and (stored is None or not _is_before(stored[0], pending[-1], self._reverse)):
             self._is_pending = True
             self.key = pending.pop()
+            self.pending_work = self._replica.pending_writes.count_at_key(self.key)
             if stored is None or stored[0] != self.key:
                 self._ahead = stored
                 self._row = None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from kvnode import limits, rules
 from kvnode.protocol.eventual.conflict import Current, Stamp, resolve_conflict
 from kvnode.shard.counters import changed
 from kvnode.shard.replica import Replica
@@ -63,6 +64,7 @@ def _overlay(replica: Replica, key: bytes, version: Version | None) -> VisibleVe
     pending = [*replica.machine.eventual.blocked.at_key(key), *replica.pending_writes.at_key(key)]
     if not pending:
         return None
+    replica.machine.meter.total += len(pending)
     visible: VisibleVersion | None = None
     current: Current | None = version.current if version else None
     for write in sorted(pending, key=lambda w: (w.hlc, w.origin)):
@@ -94,6 +96,7 @@ def pending_keys(replica: Replica, start: bytes, end: bytes | None) -> list[byte
     if not replica.pending_writes.size and not blocked:
         return []
     keys = dict.fromkeys([*replica.pending_writes.pending_keys(), *blocked.keys()])
+    replica.machine.meter.total += len(keys) // limits.PENDING_LISTED_PER_UNIT
     return sorted([key for key in keys if start <= key and (end is None or key < end)])
 
 
@@ -107,7 +110,13 @@ def count_live(
     pending = pending_keys(replica, start, end) if tentative else []
     # Every step sorts the remaining pending keys, so the number of steps must stay small.
     pending_max = max(1 + budget // _PENDING_KEY_COST, len(pending) // 16)
-    cut = pending[pending_max] if len(pending) > pending_max else None
+    cut: bytes | None = None
+    work = 0
+    for at, key in enumerate(pending):
+        if at == pending_max or work >= rules.STEP_WORK_MAX:
+            cut = key
+            break
+        work += replica.pending_writes.count_at_key(key)
     if cut is not None:
         end = cut
     count, rest = replica.machine.rows.count(start, end, budget)

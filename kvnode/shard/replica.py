@@ -292,7 +292,9 @@ class Replica:
 
     def _pending_at(self, key: bytes) -> list[Write]:
         """Return the key's eventual writes that have no effect yet, because they are blocked or pending."""
-        return [*self.machine.eventual.blocked.at_key(key), *self.pending_writes.held_at_key(key)]
+        writes = [*self.machine.eventual.blocked.at_key(key), *self.pending_writes.held_at_key(key)]
+        self.machine.meter.total += len(writes) // limits.PENDING_LISTED_PER_UNIT
+        return writes
 
     def _no_leader(self) -> NoLeader:
         name = self.raft.leader

@@ -211,7 +211,9 @@ class RouterHarness:
         self.driver = make_driver(self.replicas, log, worker, loop, self._fatal, self)
         self.map = ShardMap(1, dict.fromkeys(VOTERS, "h:1"), (VOTERS,) * shards)
         space = _ample_space(self.driver, proposal_bytes)
-        proposer = Proposer("1", self.driver, self._clock, self.map, space, proposal_bytes, lambda: False, {})
+        proposer = Proposer(
+            "1", self.driver, self._clock, self.map, self.replicas, space, proposal_bytes, lambda: False, {}
+        )
         self.deadlines = Deadlines(loop)
         transport: Any = self
         self.relay = Relay(transport, make_headers("1"), self.deadlines, loop, self._fetch_map)

@@ -93,9 +93,10 @@ class PendingWrites:
         self.held_max = held_max
         self.handoff_after = handoff_after
         self._queues: dict[Origin, _Queue] = {}
-        self._by_key: dict[bytes, list[Write]] = {}
+        self._by_key: dict[bytes, dict[_PendingWrite, Write]] = {}
         self._peer_holds: dict[tuple[NodeName, Origin], int] = {}
         self.size = 0
+        self.size_bytes = 0
         self._first_origin = 0
         self.numbered = 0
         """The last sequence number that this incarnation assigned, possibly through an earlier replica of the
@@ -178,6 +179,7 @@ class PendingWrites:
         """
         self._by_key = former._by_key
         self.size = former.size
+        self.size_bytes = former.size_bytes
         for origin, old in former._queues.items():
             if old.writes:
                 queue = self._queue(origin)
@@ -199,8 +201,9 @@ class PendingWrites:
             queue.proven = held.sequence
         queue.held = held.sequence
         queue.writes.append(held)
-        self._by_key.setdefault(write.key, []).append(write)
+        self._by_key.setdefault(write.key, {})[held] = write
         self.size += 1
+        self.size_bytes += write.size_bytes
 
     def _prove(self, queue: _Queue, applied: int) -> None:
         """Advance `proven` to `applied`, and then over the pending writes that follow without a gap."""
@@ -237,7 +240,7 @@ class PendingWrites:
         count = queue.offset_after(sequence)
         for held in queue.writes[:count]:
             same_key = self._by_key[held.write.key]
-            same_key.remove(held.write)
+            self.size_bytes -= same_key.pop(held).size_bytes
             if not same_key:
                 del self._by_key[held.write.key]
         del queue.writes[:count]
@@ -266,9 +269,15 @@ class PendingWrites:
         write = queue.writes[at].write if at < len(queue.writes) else None
         return write.key if write is not None and write.sequence == sequence else b""
 
+    def count_at_key(self, key: bytes) -> int:
+        """Return the number of pending writes of a key, including those that are not yet durable."""
+        held = self._by_key.get(key)
+        return len(held) if held else 0
+
     def held_at_key(self, key: bytes) -> list[Write]:
         """Return the pending writes of a key, including those that are not yet durable."""
-        return self._by_key.get(key, [])
+        held = self._by_key.get(key)
+        return list(held.values()) if held else []
 
     def at_key(self, key: bytes) -> list[Write]:
         """Return the durable pending writes of a key.
@@ -276,7 +285,7 @@ class PendingWrites:
         Readers must not see a write that a crash could still lose.
         """
         held = self._by_key.get(key)
-        return [w for w in held if w.sequence <= self._queues[w.origin].durable] if held else []
+        return [w for w in held.values() if w.sequence <= self._queues[w.origin].durable] if held else []
 
     def pending_keys(self) -> Iterator[bytes]:
         """Return the keys that have pending writes, in arbitrary order."""

@@ -36,6 +36,7 @@ LABELS = {
         "reads",
         "locks",
         "eventual",
+        "eventual_bytes",
         "forwards",
         "leader",
         "transactions",

@@ -388,6 +388,7 @@ def test_taking_over_writes_equals_restoring_them_into_an_empty_replica(applied:
     def observe(pending: PendingWrites) -> tuple[object, ...]:
         return (
             pending.size,
+            pending.size_bytes,
             pending.held(OTHER),
             pending.visible_sequence(OTHER),
             pending.at_key(b"k4"),
@@ -398,3 +399,16 @@ def test_taking_over_writes_equals_restoring_them_into_an_empty_replica(applied:
         )
 
     assert observe(successor) == observe(restored)
+
+
+@pytest.mark.interpreted
+def test_dropping_a_write_does_not_search_the_other_writes_of_its_key(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """After a partition, a counter may have thousands of increments from each origin."""
+    pending = new_pending()
+    for origin in (ME, OTHER):
+        pending.restore(Write(origin, 1, 1, 0, b"k", 1), 0, 0.0)
+    monkeypatch.setattr(Write, "__eq__", lambda *_: pytest.fail("two writes were compared"))
+    pending.on_sequenced(OTHER, 1)
+    assert [held.origin for held in pending.at_key(b"k")] == [ME]
