@@ -15,11 +15,12 @@ DOMAIN = "kvnode"
 
 
 class ErrorKind(StrEnum):
-    """The metadata `kind` of an error. Peers and kvctl read the values, and `etcd.errors` translates them."""
+    """The metadata `kind` of an error. Peers and clients read the values; `etcd.errors` translates them."""
 
     ACTIVE = "active"
     AUTH_DISABLED = "auth_disabled"
     AUTH_FAILED = "auth_failed"
+    BACKLOG = "backlog"
     BAD_TRANSFEREE = "bad_transferee"
     COMPACTED = "compacted"
     DIVERGED = "diverged"

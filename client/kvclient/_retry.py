@@ -53,10 +53,22 @@ def may_retry_corruption(error: KvError, attempt: int) -> bool:
     return error.reason == "CORRUPT" and error.definite and attempt < CORRUPT_ATTEMPTS_MAX
 
 
+def _is_backlog_full(error: KvError) -> bool:
+    """Return True if a replica has too many pending eventual writes. Other keys and nodes may have room."""
+    return error.metadata.get("kind") == "backlog"
+
+
+def avoids_node(error: KvError) -> bool:
+    """Return True if a retry should prefer another node than the one that returned `error`."""
+    return error.reason not in SAME_NODE or _is_backlog_full(error)
+
+
 def is_overload(error: KvError, waited_s: float) -> bool:
     """Return True if `error`, received after `waited_s` seconds, indicates an overloaded node."""
     reason = reason_of(error)
-    return reason == "OVERLOADED" or (reason == "DEADLINE_EXCEEDED" and waited_s >= STALLED_S_MIN)
+    if reason == "OVERLOADED":
+        return not _is_backlog_full(error)
+    return reason == "DEADLINE_EXCEEDED" and waited_s >= STALLED_S_MIN
 
 
 def final_error(

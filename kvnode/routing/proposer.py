@@ -14,7 +14,7 @@ from kvcommon.lease_ids import MIGRATED_OWNER
 from kvnode import limits, rules
 from kvnode.cluster_version import NEW_COMMANDS
 from kvnode.codec.messages import Command, KeyspaceRequest
-from kvnode.errors import ChangeRefused, InvalidRequest, NoSpace, Overloaded, Unavailable
+from kvnode.errors import ChangeRefused, ErrorKind, InvalidRequest, NoSpace, Overloaded, Unavailable
 from kvnode.observability.stages import WAL_QUEUE, Timeline
 from kvnode.protocol.eventual.pending import PendingWrites
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
@@ -267,6 +267,7 @@ class Proposer:
             f"have reached the limit for {scope}; write more slowly, and check with kvctl status that every "
             "shard has a leader",
             shard=pending.shard,
+            kind=ErrorKind.BACKLOG,
         )
 
     def _is_backlog_full(self, pending: PendingWrites) -> bool:

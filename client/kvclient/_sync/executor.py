@@ -175,7 +175,7 @@ class Executor:
             span.start_attempt(attempt, None if is_batch else self._router.shard_for(calls[0]))
         for call in calls:
             previous = call.last_error
-            avoid = None if previous is None or previous.reason in _retry.SAME_NODE else call.node
+            avoid = call.node if previous is not None and _retry.avoids_node(previous) else None
             call.attempts = attempt
             call.node = self._router.node_for(call, now, avoid)
             self.topology.probe_due(now)

@@ -10,6 +10,7 @@ import pytest
 
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient
+from kvclient.errors import Overloaded
 from kvnode import limits, rules
 from kvnode.shard.read import count_live
 from kvnode.types import EVENTUAL
@@ -94,3 +95,22 @@ async def test_backlog_of_a_key_is_limited_and_ends_a_step_of_a_range(
     replica = cluster.node("n3").replicas[0]
     assert count_live(replica, b"a", None, True, 1_000) == (2, b"c")
     assert count_live(replica, b"c", None, True, 1_000) == (1, None)
+
+
+@on_simulated_cluster()
+async def test_client_tries_another_node_for_a_full_key_and_keeps_serving_other_keys(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "PENDING_EVENTUAL_PER_KEY_MAX", 2)
+    await kv.put("other", "v")
+    for name in cluster.nodes:
+        cluster.cut_off(name)
+    for _ in range(3):
+        await kv.increment("full", consistency="eventual")
+    rejected = asyncio.gather(
+        *(kv.increment("full", consistency="eventual") for _ in range(200)), return_exceptions=True
+    )
+    await asyncio.sleep(2)
+    async with asyncio.timeout(1):
+        await kv.put("other", "v", consistency="eventual")
+    assert sum(isinstance(error, Overloaded) for error in await rejected) > 100
