@@ -328,10 +328,20 @@ class Flusher(Subsystem):
             worthwhile_bytes = max(self._space.storage.segment_size_bytes, self._log.size_bytes // 2)
             room_bytes = min(worthwhile_bytes, self._log.room_bytes) // 2
         self._space.is_log_pinned = bool(stalled) and size_bytes > min(room_bytes, REWRITE_SIZE_BYTES_MAX)
-        if not self._space.is_log_pinned:
+        if not self._space.is_log_pinned or self._is_last_chance_to_rewrite(stalled, size_bytes):
             for replica in stalled:
                 replica.raft.save_again(replica.flushed)
                 self._driver.wake(replica.shard)
+
+    def _is_last_chance_to_rewrite(self, stalled: list[Replica], size_bytes: int) -> bool:
+        """Return True if the WAL is about to be full, and a costly rewrite prevents that.
+
+        A full WAL rejects a new leader's first entry, without which the stalled entries cannot commit.
+        """
+        if self._driver.out_of_space or size_bytes > REWRITE_SIZE_BYTES_MAX:
+            return False
+        entries = sum(replica.raft.log.last_index - replica.flushed for replica in stalled)
+        return self._log.needs_truncation and self._log.gains_from_rewrite(entries, size_bytes)
 
     def _commit(self, part: Mapping[Shard, Rows], paced: bool) -> None:
         """Commit on the store thread, and retry once immediately if there is no space.

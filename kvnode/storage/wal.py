@@ -53,6 +53,8 @@ _SEGMENT: Final = struct.Struct("<HHIQQ")
 The records that are carried over from earlier segments follow it.
 """
 _RESERVE_SIZE_BYTES_MIN: Final = 2048
+_ENTRY_OVERHEAD_BYTES: Final = 32
+"""An upper bound on the size of an entry's record without its data."""
 
 
 class _Segment:
@@ -144,6 +146,14 @@ class Wal:
         active = self._active
         active_bytes = 0 if active is None else active.size_bytes - active.used_bytes
         return max(active_bytes, self._spare_size_bytes) - self._reserve_size_bytes
+
+    def gains_from_rewrite(self, entries: int, size_bytes: int) -> bool:
+        """Return True if a copy of the entries that prevent truncation fits, and frees a segment's size."""
+        copy_bytes = frame.frame_size(size_bytes + entries * _ENTRY_OVERHEAD_BYTES) + self._reserve_size_bytes
+        total_bytes = sum(segment.size_bytes for segment in list(self._segments.values()))
+        return (
+            copy_bytes + self._segment_size_bytes <= total_bytes <= self.pinned_allowance_bytes - copy_bytes
+        )
 
     def _may_reserve(self) -> bool:
         allowance_bytes = self.allowance_bytes

@@ -12,9 +12,13 @@ from kvclient import AsyncClient
 from kvcommon.hashing import shard_of
 from kvnode.protocol.raft import leader
 from kvnode.runtime.space import SETTLE_TIME
+from kvnode.runtime.wal_replay import ALIVE_RECORD
+from kvnode.storage.records import NodeRecord
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.space.test_full_store import MIB, SMALL, VALUE, empty, eventually, limit
 from tests.sim.directed.space.test_pending_writes import assert_reserve_is_left
+from tests.sim.directed.steps import outcome
+from tests.sim.machine import EPOCH_MS
 
 
 def keys_of(shard: int, number: int) -> list[str]:
@@ -287,3 +291,26 @@ async def test_deposed_leader_whose_wal_is_full_of_uncommitted_entries_catches_u
     await cluster.until(lambda: node.replicas[0].applied == cluster.node("n2").replicas[0].applied)
     await asyncio.sleep(1)
     assert sum(cluster.node(name).peers.snapshots.sent for name in ("n2", "n3")) == 1
+
+
+@pytest.mark.parametrize(("disk_mib", "entries"), [(5, 18), (8, 40)])
+@on_simulated_cluster()
+async def test_follower_with_stalled_entries_keeps_room_for_the_entry_of_a_new_leader(
+    cluster: SimulatedCluster, kv: AsyncClient, disk_mib: int, entries: int
+) -> None:
+    """The majority needs the follower, whose own records fill its WAL. Padding stands in for days of them."""
+    await limit(cluster, disk_mib * MIB, "n2")
+    cluster.node("n1").replicas[0].raft.commits_paused = True
+    for key in keys_of(0, entries):
+        await outcome(cluster.stub("n1").Put(kv_pb2.PutRequest(key=key.encode(), value=VALUE), timeout=0.2))
+    for name in ("n1", "n3"):
+        cluster.nodes[name].kill("the test")
+    for _ in range(disk_mib * 15):
+        for _ in range(20):
+            cluster.node("n2").storage.driver.write_node_record(
+                NodeRecord(ALIVE_RECORD, b"%04000d" % EPOCH_MS)
+            )
+        await asyncio.sleep(0.5)
+    cluster.nodes["n1"].start()
+    await asyncio.sleep(10)
+    assert await kv.delete(keys_of(0, 1)[0])
