@@ -117,6 +117,8 @@ class Flusher(Subsystem):
         self._flushed_at = self._driver.loop.time()
         self._log_size_bytes = 0
         """The size of the WAL when the last flush began, minus what that flush truncated."""
+        self._truncatable: tuple[Mapping[Shard, Index], int] | None = None
+        """The arguments of the last truncation. They describe a synced flush, so it may be repeated."""
         self.durations = Histogram()
         """The durations of successful flushes in microseconds, with pacing but without WAL truncation."""
         self._is_near_pause = False
@@ -289,12 +291,16 @@ class Flusher(Subsystem):
                 for table in tables.values():
                     table.thaw(flushed=False)
                 self._on_full(failure)
+                if self._truncatable is not None:
+                    # Entries that were rewritten since then may take the space that this flush needs.
+                    await self._log_worker.submit(self._log.truncate, *self._truncatable)
                 return False
             self._node.on_flushed()
             self._flushed_at = self._driver.loop.time()
             self.durations.record(int((self._flushed_at - began) * 1_000_000))
             self._space.has_flush_failed = False
             bytes_before = self._log.size_bytes
+            self._truncatable = (flushed, segment)
             cut = await self._log_worker.submit(self._log.truncate, flushed, segment)
             self._log_size_bytes -= max(0, bytes_before - self._log.size_bytes)
             self._unpin_log()

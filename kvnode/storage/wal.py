@@ -148,12 +148,14 @@ class Wal:
         return max(active_bytes, self._spare_size_bytes) - self._reserve_size_bytes
 
     def gains_from_rewrite(self, entries: int, size_bytes: int) -> bool:
-        """Return True if a copy of the entries that prevent truncation fits, and frees a segment's size."""
+        """Return True if a copy of the entries that prevent truncation fits, and makes room for a segment."""
         copy_bytes = frame.frame_size(size_bytes + entries * _ENTRY_OVERHEAD_BYTES) + self._reserve_size_bytes
         total_bytes = sum(segment.size_bytes for segment in list(self._segments.values()))
-        return (
-            copy_bytes + self._segment_size_bytes <= total_bytes <= self.pinned_allowance_bytes - copy_bytes
-        )
+        # A WAL of one segment always gets a spare, however little the rewrite has freed.
+        gains = not self._spare_size_bytes or copy_bytes + self._segment_size_bytes <= total_bytes
+        # If the entries commit now, their flush must fit next to the copy and the active segment.
+        flush_bytes = size_bytes + (self._active.size_bytes if self._active else 0)
+        return gains and max(total_bytes, flush_bytes) + copy_bytes <= self.pinned_allowance_bytes
 
     def _may_reserve(self) -> bool:
         allowance_bytes = self.allowance_bytes

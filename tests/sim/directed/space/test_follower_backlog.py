@@ -293,24 +293,52 @@ async def test_deposed_leader_whose_wal_is_full_of_uncommitted_entries_catches_u
     assert sum(cluster.node(name).peers.snapshots.sent for name in ("n2", "n3")) == 1
 
 
-@pytest.mark.parametrize(("disk_mib", "entries"), [(5, 18), (8, 40)])
-@on_simulated_cluster()
-async def test_follower_with_stalled_entries_keeps_room_for_the_entry_of_a_new_leader(
-    cluster: SimulatedCluster, kv: AsyncClient, disk_mib: int, entries: int
-) -> None:
-    """The majority needs the follower, whose own records fill its WAL. Padding stands in for days of them."""
+async def stall_entries(cluster: SimulatedCluster, disk_mib: int, entries: int) -> None:
+    """Give n2 a small disk and uncommitted entries, and make the majority depend on it."""
     await limit(cluster, disk_mib * MIB, "n2")
     cluster.node("n1").replicas[0].raft.commits_paused = True
     for key in keys_of(0, entries):
         await outcome(cluster.stub("n1").Put(kv_pb2.PutRequest(key=key.encode(), value=VALUE), timeout=0.2))
-    for name in ("n1", "n3"):
-        cluster.nodes[name].kill("the test")
-    for _ in range(disk_mib * 15):
+    cluster.nodes["n3"].kill("the test")
+
+
+async def write_node_records(cluster: SimulatedCluster, steps: int) -> None:
+    """Add 80 kB of n2's own records to its WAL in each step. Padding stands in for days of them."""
+    driver = cluster.node("n2").storage.driver
+    for _ in range(steps):
         for _ in range(20):
-            cluster.node("n2").storage.driver.write_node_record(
-                NodeRecord(ALIVE_RECORD, b"%04000d" % EPOCH_MS)
-            )
+            driver.write_node_record(NodeRecord(ALIVE_RECORD, b"%04000d" % EPOCH_MS))
         await asyncio.sleep(0.5)
+
+
+@pytest.mark.parametrize(("disk_mib", "entries", "steps"), [(5, 18, 75), (5, 40, 6), (8, 40, 120)])
+@on_simulated_cluster()
+async def test_follower_with_stalled_entries_keeps_room_for_the_entry_of_a_new_leader(
+    cluster: SimulatedCluster, kv: AsyncClient, disk_mib: int, entries: int, steps: int
+) -> None:
+    await stall_entries(cluster, disk_mib, entries)
+    cluster.nodes["n1"].kill("the test")
+    await write_node_records(cluster, steps)
     cluster.nodes["n1"].start()
     await asyncio.sleep(10)
+    assert await kv.delete(keys_of(0, 1)[0])
+
+
+@on_simulated_cluster()
+async def test_entries_that_commit_directly_after_their_rewrite_can_be_flushed(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The disk has no room for the rows until the old copy of the entries is deleted."""
+    await stall_entries(cluster, 5, 40)
+    await write_node_records(cluster, 10)
+    await asyncio.sleep(3)
+    padding = asyncio.ensure_future(write_node_records(cluster, 10))
+    await cluster.until(lambda: cluster.node("n2").core.wal.size_bytes > 2 * 40 * len(VALUE))
+    padding.cancel()
+    node = cluster.node("n1")
+    node.replicas[0].raft.commits_paused = False
+    leader.maybe_commit(node.replicas[0].raft, node.storage.driver.time())
+    node.storage.driver.wake(0)
+    await asyncio.sleep(20)
+    assert cluster.node("n2").replicas[0].flushed > 40
     assert await kv.delete(keys_of(0, 1)[0])
