@@ -252,6 +252,8 @@ class Scheduler:
     def retain_killed_tasks(self, group: Group) -> None:
         """Keep a killed group's tasks alive, because collecting them would run their `finally` blocks."""
         for number in [number for number, task in self.tasks.items() if task.group is group]:
+            if number not in self.tasks:
+                continue  # The finalizer of an earlier task has caused a sweep.
             task = self.tasks.pop(number)
             task._log_destroy_pending = False  # type: ignore[attr-defined]
             if not task.done():

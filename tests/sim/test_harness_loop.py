@@ -7,6 +7,7 @@ import operator
 import os
 import subprocess
 import sys
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -277,3 +278,19 @@ def test_trace_tail_ends_soon_after_the_first_violation() -> None:
     tail = trace.tail(12)
     assert "VIOLATION" in tail
     assert [number for number in range(40) if f"event {number}." in tail] == [*range(11, 20), 21, 22]
+
+
+def test_kill_completes_although_a_finalizer_sweeps_the_tasks() -> None:
+    async def main(loop: SimulatedLoop) -> None:
+        group = loop.group("n1")
+        for _ in range(3):
+            weakref.finalize(group.create_task(asyncio.sleep(0)), loop.scheduler.sweep)
+        await asyncio.sleep(1)
+        group.kill()
+        assert not any(task.group is group for task in loop.scheduler.tasks.values())
+
+    loop = SimulatedLoop(1)
+    try:
+        loop.run_until_complete(main(loop))
+    finally:
+        loop.close()
