@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import tempfile
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
@@ -46,6 +47,7 @@ class ModelledShard:
     def __init__(self, number: int, store: Store) -> None:
         self.stored: Rows = {}
         self.pending: Rows = {}
+        self.pending_counts: Counter[bytes] = Counter()
         self._store = store
         self._table = Table(number, store)
         self._frozen: list[tuple[bytes, bytes | None]] = []
@@ -100,6 +102,7 @@ class ModelledShard:
         writes.on_durable(ME, write.sequence)
         item = KeyValue(key=key, value=value or b"", hlc=self._hlc, tentative=True, ttl_ms=ttl_ms or None)
         self.pending[key] = None if value is None else item
+        self.pending_counts[key] += 1
 
     def collect(self) -> None:
         """Garbage-collect all tombstones."""
@@ -140,16 +143,21 @@ def items_of(page: Page) -> list[KeyValue]:
 
 
 def expected_page(
-    request: RangeRequest, keys: list[bytes], rows: Rows, tokens: list[bytes]
+    request: RangeRequest, keys: list[bytes], rows: Rows, tokens: list[bytes], pending_counts: Counter[bytes]
 ) -> tuple[list[KeyValue], bytes]:
-    """Return the items and the token of a page over `keys`, whose remote parts ended at `tokens`."""
+    """Return the items and the token of a page over `keys`, whose remote parts ended at `tokens`.
+
+    Each key and each of its pending eventual writes counts as one unit of work.
+    """
     token = max(tokens, default=b"") if request.reverse else min(tokens, default=b"")
     if token:
         keys = [key for key in keys if (key >= token if request.reverse else key <= token)]
     items: list[KeyValue] = []
+    work = 0
     for scanned, key in enumerate(keys):
-        if len(items) == request.limit or scanned == rules.STEP_WORK_MAX:
+        if len(items) == request.limit or work >= rules.STEP_WORK_MAX:
             return items, keys[scanned - 1]
+        work += 1 + pending_counts[key]
         if (row := rows[key]) is not None:
             item = KeyValue.decode(row.encode())
             item.value = b"" if request.keys_only else item.value
@@ -188,6 +196,7 @@ def check_page(rng: random.Random, shards: list[ModelledShard], start: bytes, en
     )
     tentative = request.consistency in CONSISTENCIES[2:]
     rows: Rows = {}
+    pending_counts: Counter[bytes] = Counter()
     local = []
     remote = []
     for shard in shards:
@@ -195,6 +204,8 @@ def check_page(rng: random.Random, shards: list[ModelledShard], start: bytes, en
         if rng.random() < 0.7:
             local.append(shard.replica)
             rows |= own
+            if tentative:
+                pending_counts += shard.pending_counts
             continue
         keys = within(own, start, end, request.reverse)
         sent = keys[: rng.choice([1, 3, 100])]
@@ -204,7 +215,7 @@ def check_page(rng: random.Random, shards: list[ModelledShard], start: bytes, en
     tokens = [part.next_page_token for part in remote if part.next_page_token]
     page = read_page(request, start, end, local, remote)
     keys = within(rows, start, end, request.reverse)
-    assert (items_of(page), page.next_page_token) == expected_page(request, keys, rows, tokens)
+    assert (items_of(page), page.next_page_token) == expected_page(request, keys, rows, tokens, pending_counts)
 
 
 def check_count(shard: ModelledShard, start: bytes, end: bytes | None, tentative: bool) -> None:
