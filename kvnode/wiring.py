@@ -233,6 +233,7 @@ def build_storage(
         core.shard_map.shards,
         _pacer(core, FLUSH_SHARE),
         space,
+        recovered.flushed_before_segment,
     )
     pacer = _pacer(core, COMPACTION_SHARE)
     work_queue = WorkQueue(driver.loop, replica_set.meter, driver.fatal)

@@ -22,12 +22,14 @@ from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.pacer import Pacer
 from kvnode.runtime.space import Space
 from kvnode.runtime.tasks import BackgroundTasks
+from kvnode.runtime.wal_replay import FLUSHED_RECORD
 from kvnode.runtime.worker import Worker
 from kvnode.runtime.write_throttle import allowed_bytes_per_s
 from kvnode.shard.pending_rows import FlushRow, encode_rows
 from kvnode.shard.replica import Replica
 from kvnode.storage.disk import Disk, OutOfSpace, release_retained
 from kvnode.storage.memtable import Table
+from kvnode.storage.records import NodeRecord
 from kvnode.storage.store import Store
 from kvnode.storage.wal import Wal
 from kvnode.types import Index, Seconds, Shard
@@ -108,6 +110,8 @@ class Flusher(Subsystem):
     """The number of shards in the cluster."""
     _pacer: Pacer
     _space: Space
+    _flushed_before_segment: int
+    """The WAL segment that was active when a flush began that has been synced since, or 0."""
 
     def __post_init__(self) -> None:
         self._retry_at: Seconds = 0.0
@@ -117,8 +121,9 @@ class Flusher(Subsystem):
         self._flushed_at = self._driver.loop.time()
         self._log_size_bytes = 0
         """The size of the WAL when the last flush began, minus what that flush truncated."""
-        self._truncatable: tuple[Mapping[Shard, Index], int] | None = None
-        """The arguments of the last truncation. They describe a synced flush, so it may be repeated."""
+        self._flushed = dict.fromkeys(range(self._shards), NO_REPLICA)
+        """The index of each shard in the store at the start, or after the last complete flush."""
+        self._flushed.update((shard, replica.flushed) for shard, replica in self._replicas.items())
         self.durations = Histogram()
         """The durations of successful flushes in microseconds, with pacing but without WAL truncation."""
         self._is_near_pause = False
@@ -230,7 +235,8 @@ class Flusher(Subsystem):
             paced: Yield to client requests until the flush becomes urgent.
 
         Returns:
-            False if there was no space. The WAL then keeps everything, and writes that add data are rejected.
+            False if there was no space. The WAL then keeps what is unflushed, and writes that add data are
+            rejected.
         """
         async with self.lock:
             if self._fatal_error is not None:
@@ -291,16 +297,19 @@ class Flusher(Subsystem):
                 for table in tables.values():
                     table.thaw(flushed=False)
                 self._on_full(failure)
-                if self._truncatable is not None:
+                if self._flushed_before_segment:
                     # Entries that were rewritten since then may take the space that this flush needs.
-                    await self._log_worker.submit(self._log.truncate, *self._truncatable)
+                    await self._log_worker.submit(
+                        self._log.truncate, self._flushed, self._flushed_before_segment
+                    )
                 return False
             self._node.on_flushed()
             self._flushed_at = self._driver.loop.time()
             self.durations.record(int((self._flushed_at - began) * 1_000_000))
             self._space.has_flush_failed = False
             bytes_before = self._log.size_bytes
-            self._truncatable = (flushed, segment)
+            self._flushed = flushed
+            self._flushed_before_segment = segment
             cut = await self._log_worker.submit(self._log.truncate, flushed, segment)
             self._log_size_bytes -= max(0, bytes_before - self._log.size_bytes)
             self._unpin_log()
@@ -318,15 +327,7 @@ class Flusher(Subsystem):
 
         A shard that is corrupt or has no majority would otherwise make the WAL grow by all other writes.
         """
-        pinning = [self._replicas[shard] for shard in self._log.pinned_by if shard in self._replicas]
-        # Skip a replica that is installing a snapshot. Rewriting its entries after the snapshot marker would
-        # revive the log that the snapshot has replaced.
-        stalled = [
-            replica
-            for replica in pinning
-            if (replica.applied == replica.flushed or replica.machine.rows.corruption is not None)
-            and not replica.installing
-        ]
+        stalled = self._stalled(self._log.pinned_by)
         size_bytes = sum(replica.raft.log.size_bytes_after(replica.flushed) for replica in stalled)
         room_bytes = 0
         if not self._driver.out_of_space:
@@ -334,20 +335,44 @@ class Flusher(Subsystem):
             worthwhile_bytes = max(self._space.storage.segment_size_bytes, self._log.size_bytes // 2)
             room_bytes = min(worthwhile_bytes, self._log.room_bytes) // 2
         self._space.is_log_pinned = bool(stalled) and size_bytes > min(room_bytes, REWRITE_SIZE_BYTES_MAX)
-        if not self._space.is_log_pinned or self._is_last_chance_to_rewrite(stalled, size_bytes):
-            for replica in stalled:
-                replica.raft.save_again(replica.flushed)
-                self._driver.wake(replica.shard)
+        if self._space.is_log_pinned:
+            stalled = self._stalled_for_costly_rewrite()
+            if not stalled:
+                return
+            # The next flush may not fit until the old copy is deleted, even if the node restarts first.
+            self._driver.write_node_record(NodeRecord(FLUSHED_RECORD, b"%d" % self._flushed_before_segment))
+        for replica in stalled:
+            replica.raft.save_again(replica.flushed)
+            self._driver.wake(replica.shard)
 
-    def _is_last_chance_to_rewrite(self, stalled: list[Replica], size_bytes: int) -> bool:
-        """Return True if the WAL is about to be full, and a costly rewrite prevents that.
+    def _stalled(self, shards: list[Shard]) -> list[Replica]:
+        """Return the replicas of `shards` that have nothing to flush, and whose entries may be rewritten."""
+        pinning = [self._replicas[shard] for shard in shards if shard in self._replicas]
+        # Skip a replica that is installing a snapshot. Rewriting its entries after the snapshot marker would
+        # revive the log that the snapshot has replaced.
+        return [
+            replica
+            for replica in pinning
+            if (replica.applied == replica.flushed or replica.machine.rows.corruption is not None)
+            and not replica.installing
+        ]
 
-        A full WAL rejects a new leader's first entry, without which the stalled entries cannot commit.
+    def _stalled_for_costly_rewrite(self) -> list[Replica]:
+        """Return the replicas whose rewrite keeps the WAL from becoming full, if that is about to happen.
+
+        A full WAL rejects a new leader's first entry, without which the stalled entries cannot commit. The
+        copy takes the room of the next flush, so all closed segments must become deletable without one.
         """
-        if self._driver.out_of_space or size_bytes > REWRITE_SIZE_BYTES_MAX:
-            return False
+        log = self._log
+        has_rolled = log.active_segment != self._flushed_before_segment
+        if self._driver.out_of_space or has_rolled or not log.needs_truncation:
+            return []
+        shards = log.shards_in_closed_segments(self._flushed)
+        stalled = self._stalled(shards)
+        size_bytes = sum(replica.raft.log.size_bytes_after(replica.flushed) for replica in stalled)
         entries = sum(replica.raft.log.last_index - replica.flushed for replica in stalled)
-        return self._log.needs_truncation and self._log.gains_from_rewrite(entries, size_bytes)
+        is_possible = len(stalled) == len(shards) and size_bytes <= REWRITE_SIZE_BYTES_MAX
+        return stalled if is_possible and log.gains_from_rewrite(entries, size_bytes) else []
 
     def _commit(self, part: Mapping[Shard, Rows], paced: bool) -> None:
         """Commit on the store thread, and retry once immediately if there is no space.

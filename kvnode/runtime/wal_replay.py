@@ -42,12 +42,14 @@ PEERS_RECORD = 3
 ALIVE_RECORD = 4
 MAP_RECORD = 5
 FORMER_RECORD = 6
+FLUSHED_RECORD = 7
 """The kinds of node records of which only the latest counts.
 
 - PEERS: the latest known incarnation of each peer (`runtime.incarnations`).
 - ALIVE: a time at which the node was running, in Unix milliseconds.
 - MAP: the cluster map.
 - FORMER: the last log position of each replica that was removed from this node.
+- FLUSHED: a segment before which all eventual writes and events are in the store.
 """
 NODE_EVENT_RECORD = 17
 LEADERSHIP_RECORD = 18
@@ -175,6 +177,8 @@ class Recovered:
     shards: dict[Shard, ShardRecovery] = field(default_factory=dict)
     alive_ms: int = 0
     """The last Unix millisecond at which the previous incarnation is known to have run, or 0."""
+    flushed_before_segment: int = 0
+    """The segment of the latest `FLUSHED_RECORD`, or 0."""
     ring_records: dict[int, list[bytes]] = field(default_factory=dict)
     """The records of each `DurableRing`, by kind."""
     records: int = 0
@@ -219,6 +223,8 @@ def _on_node_record(recovered: Recovered, record: NodeRecord) -> None:
         recovered.floors = decode_floors(record.data)
     elif record.kind == ALIVE_RECORD:
         recovered.alive_ms = int(record.data)
+    elif record.kind == FLUSHED_RECORD:
+        recovered.flushed_before_segment = int(record.data)
     elif record.kind >= NODE_KINDS_KEPT:
         recovered.ring_records.setdefault(record.kind, []).append(record.data)
 

@@ -147,6 +147,11 @@ class Wal:
         active_bytes = 0 if active is None else active.size_bytes - active.used_bytes
         return max(active_bytes, self._spare_size_bytes) - self._reserve_size_bytes
 
+    def shards_in_closed_segments(self, flushed: Mapping[Shard, Index]) -> list[Shard]:
+        """Return the shards that have entries after their `flushed` index outside the active segment."""
+        closed = list(self._segments.values())[:-1]
+        return [shard for shard in flushed if any(s.largest.get(shard, 0) > flushed[shard] for s in closed)]
+
     def gains_from_rewrite(self, entries: int, size_bytes: int) -> bool:
         """Return True if a copy of the entries that prevent truncation fits, and makes room for a segment."""
         copy_bytes = frame.frame_size(size_bytes + entries * _ENTRY_OVERHEAD_BYTES) + self._reserve_size_bytes

@@ -215,7 +215,9 @@ def check_page(rng: random.Random, shards: list[ModelledShard], start: bytes, en
     tokens = [part.next_page_token for part in remote if part.next_page_token]
     page = read_page(request, start, end, local, remote)
     keys = within(rows, start, end, request.reverse)
-    assert (items_of(page), page.next_page_token) == expected_page(request, keys, rows, tokens, pending_counts)
+    assert (items_of(page), page.next_page_token) == expected_page(
+        request, keys, rows, tokens, pending_counts
+    )
 
 
 def check_count(shard: ModelledShard, start: bytes, end: bytes | None, tentative: bool) -> None:

@@ -43,6 +43,7 @@ def flusher_of(store: Any, clock: Any, node_rows: Callable[[], Any] = list) -> t
     driver.fatal = driver.errors.append
     table: Any = SimpleNamespace(size_bytes=1, freeze=dict, thaw=lambda flushed: None)
     replica: Any = SimpleNamespace(
+        flushed=0,
         before_freeze=lambda: 1,
         on_flushed=lambda *_: None,
         local_rows=list,
@@ -67,6 +68,7 @@ def flusher_of(store: Any, clock: Any, node_rows: Callable[[], Any] = list) -> t
         1,
         Pacer(float, int, 1),
         space,
+        0,
     )
     return Flusher(driver, {0: replica}, {0: table}, *rest), driver
 

@@ -13,6 +13,7 @@ from kvcommon.hashing import shard_of
 from kvnode.protocol.raft import leader
 from kvnode.runtime.space import SETTLE_TIME
 from kvnode.runtime.wal_replay import ALIVE_RECORD
+from kvnode.storage.disk import OutOfSpace
 from kvnode.storage.records import NodeRecord
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.space.test_full_store import MIB, SMALL, VALUE, empty, eventually, limit
@@ -324,21 +325,109 @@ async def test_follower_with_stalled_entries_keeps_room_for_the_entry_of_a_new_l
     assert await kv.delete(keys_of(0, 1)[0])
 
 
-@on_simulated_cluster()
-async def test_entries_that_commit_directly_after_their_rewrite_can_be_flushed(
-    cluster: SimulatedCluster, kv: AsyncClient
-) -> None:
-    """The disk has no room for the rows until the old copy of the entries is deleted."""
+def resume_commits(cluster: SimulatedCluster) -> None:
+    """Let n1 commit the stalled entries of shard 0."""
+    node = cluster.node("n1")
+    node.replicas[0].raft.commits_paused = False
+    leader.maybe_commit(node.replicas[0].raft, node.storage.driver.time())
+    node.storage.driver.wake(0)
+
+
+async def commit_after_rewrite(cluster: SimulatedCluster) -> None:
+    """Let stalled entries commit at a moment when n2's WAL has two copies of them."""
     await stall_entries(cluster, 5, 40)
     await write_node_records(cluster, 10)
     await asyncio.sleep(3)
     padding = asyncio.ensure_future(write_node_records(cluster, 10))
     await cluster.until(lambda: cluster.node("n2").core.wal.size_bytes > 2 * 40 * len(VALUE))
     padding.cancel()
-    node = cluster.node("n1")
-    node.replicas[0].raft.commits_paused = False
-    leader.maybe_commit(node.replicas[0].raft, node.storage.driver.time())
-    node.storage.driver.wake(0)
+    resume_commits(cluster)
+
+
+@pytest.mark.parametrize("restarts", [0, 1, 3])
+@on_simulated_cluster()
+async def test_entries_that_commit_directly_after_their_rewrite_can_be_flushed(
+    cluster: SimulatedCluster, kv: AsyncClient, restarts: int
+) -> None:
+    """The disk has no room for the rows until the old copy of the entries is deleted."""
+    await commit_after_rewrite(cluster)
+    for _ in range(restarts):
+        cluster.nodes["n2"].lose_power()
+        cluster.nodes["n2"].start()
     await asyncio.sleep(20)
     assert cluster.node("n2").replicas[0].flushed > 40
     assert await kv.delete(keys_of(0, 1)[0])
+
+
+@on_simulated_cluster(shards=2)
+async def test_second_stalled_shard_does_not_keep_the_old_copy_of_rewritten_entries(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    for name in cluster.nodes:
+        for replica in cluster.node(name).replicas.values():
+            replica.raft.commits_paused = replica.raft.leader == name
+    keys = keys_of(0, 125)
+    for key in [*keys[:35], *keys_of(1, 1), *keys[35:]]:
+        await outcome(cluster.stub("n1").Put(kv_pb2.PutRequest(key=key.encode(), value=VALUE), timeout=0.2))
+    cluster.nodes["n3"].limit_disk(13 * MIB)
+    await cluster.until(lambda: cluster.node("n3").core.wal.size_bytes > 2 * len(keys) * len(VALUE))
+    resume_commits(cluster)
+    await asyncio.sleep(20)
+    assert cluster.node("n3").replicas[0].flushed > len(keys)
+
+
+@on_simulated_cluster()
+async def test_costly_rewrite_waits_for_a_flush_that_began_in_the_active_segment(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """Otherwise one more segment stays, and may take the space that the next flush needs."""
+    await stall_entries(cluster, 100, 125)
+    await fill_segment(cluster)
+    flusher = cluster.node("n2").storage.flusher
+    await flusher.flush()
+    async with flusher.lock:
+        await limit(cluster, 16 * MIB, "n2")
+        assert flusher._stalled_for_costly_rewrite()
+        await fill_segment(cluster)
+        assert not flusher._stalled_for_costly_rewrite()
+    await cluster.until(lambda: cluster.node("n2").core.wal.size_bytes > 2 * 125 * len(VALUE))
+
+
+async def fill_segment(cluster: SimulatedCluster) -> None:
+    """Make n2's WAL begin another segment."""
+    wal = cluster.node("n2").core.wal
+    segment = wal.active_segment
+    while wal.active_segment == segment:
+        await write_node_records(cluster, 1)
+
+
+def fail_to_commit(*_: object) -> None:
+    raise OutOfSpace("the test")
+
+
+@pytest.mark.parametrize("is_eventual", [False, True])
+@on_simulated_cluster()
+async def test_failed_flush_truncates_nothing_that_the_store_lacks(
+    cluster: SimulatedCluster, kv: AsyncClient, is_eventual: bool
+) -> None:
+    """Invariant 14 holds for the truncation that a failed flush repeats, before and after a restart."""
+    await commit_after_rewrite(cluster)
+    if is_eventual:
+        await limit(cluster, 100 * MIB, "n2")
+        await asyncio.sleep(20)
+        cluster.nodes["n1"].kill("the test")
+        await cluster.node("n2").storage.flusher.flush()
+        request = kv_pb2.PutRequest(key=b"key", value=b"value", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
+        await cluster.stub("n2").Put(request, timeout=1)
+    last_index = cluster.node("n2").replicas[0].raft.log.last_index
+    for _ in range(2):
+        node = cluster.node("n2")
+        node.storage.flusher._commit = fail_to_commit  # type: ignore[method-assign,assignment]
+        await limit(cluster, 100 * MIB, "n2")
+        await fill_segment(cluster)
+        assert not await node.storage.flusher.flush()
+        cluster.nodes["n2"].lose_power()
+        cluster.nodes["n2"].start()
+        replica = cluster.node("n2").replicas[0]
+        assert replica.raft.log.last_index >= last_index
+        assert replica.pending_writes.count_at_key(b"key") == is_eventual
