@@ -360,19 +360,20 @@ class Flusher(Subsystem):
     def _stalled_for_costly_rewrite(self) -> list[Replica]:
         """Return the replicas whose rewrite keeps the WAL from becoming full, if that is about to happen.
 
-        A full WAL rejects a new leader's first entry, without which the stalled entries cannot commit. The
-        copy takes the room of the next flush, so all closed segments must become deletable without one.
+        A full WAL rejects a new leader's first entry, without which the stalled entries cannot commit.
         """
         log = self._log
-        has_rolled = log.active_segment != self._flushed_before_segment
-        if self._driver.out_of_space or has_rolled or not log.needs_truncation:
+        if self._driver.out_of_space or not log.needs_truncation:
             return []
-        shards = log.shards_in_closed_segments(self._flushed)
-        stalled = self._stalled(shards)
+        stalled = self._stalled(log.shards_in_closed_segments(self._flushed))
         size_bytes = sum(replica.raft.log.size_bytes_after(replica.flushed) for replica in stalled)
         entries = sum(replica.raft.log.last_index - replica.flushed for replica in stalled)
-        is_possible = len(stalled) == len(shards) and size_bytes <= REWRITE_SIZE_BYTES_MAX
-        return stalled if is_possible and log.gains_from_rewrite(entries, size_bytes) else []
+        unpinned = self._flushed | {replica.shard: replica.raft.log.last_index for replica in stalled}
+        kept_bytes = log.bytes_kept_by_truncation(unpinned, self._flushed_before_segment)
+        gains = size_bytes <= REWRITE_SIZE_BYTES_MAX and log.gains_from_rewrite(
+            entries, size_bytes, kept_bytes
+        )
+        return stalled if gains else []
 
     def _commit(self, part: Mapping[Shard, Rows], paced: bool) -> None:
         """Commit on the store thread, and retry once immediately if there is no space.

@@ -69,6 +69,10 @@ class _Segment:
         self.used_bytes = 0
         self.largest: dict[Shard, Index] = {}
 
+    def pinned_by(self, flushed: Mapping[Shard, Index]) -> list[Shard]:
+        """Return the shards with entries after their `flushed` index. Any thread may ask a closed segment."""
+        return [shard for shard, index in self.largest.items() if index > flushed.get(shard, 0)]
+
 
 class Wal:
     """The write-ahead log in the files of `disk`. Exhaust `recover` before the first `write`."""
@@ -150,17 +154,27 @@ class Wal:
     def shards_in_closed_segments(self, flushed: Mapping[Shard, Index]) -> list[Shard]:
         """Return the shards that have entries after their `flushed` index outside the active segment."""
         closed = list(self._segments.values())[:-1]
-        return [shard for shard in flushed if any(s.largest.get(shard, 0) > flushed[shard] for s in closed)]
+        return sorted({shard for segment in closed for shard in segment.pinned_by(flushed)})
 
-    def gains_from_rewrite(self, entries: int, size_bytes: int) -> bool:
-        """Return True if a copy of the entries that prevent truncation fits, and makes room for a segment."""
+    def bytes_kept_by_truncation(self, flushed: Mapping[Shard, Index], before_segment: int) -> int:
+        """Return the size of the segments that `truncate` would keep, given the same arguments."""
+        kept_bytes = 0
+        for segment in list(self._segments.values()):
+            if kept_bytes or segment.number >= before_segment or segment.pinned_by(flushed):
+                kept_bytes += segment.size_bytes
+        return kept_bytes
+
+    def gains_from_rewrite(self, entries: int, size_bytes: int, kept_bytes: int) -> bool:
+        """Return True if a copy of the entries that prevent truncation fits, and makes room for a segment.
+
+        `kept_bytes` is the size of the segments that stay until the next flush despite the copy.
+        """
         copy_bytes = frame.frame_size(size_bytes + entries * _ENTRY_OVERHEAD_BYTES) + self._reserve_size_bytes
         total_bytes = sum(segment.size_bytes for segment in list(self._segments.values()))
         # A WAL of one segment always gets a spare, however little the rewrite has freed.
         gains = not self._spare_size_bytes or copy_bytes + self._segment_size_bytes <= total_bytes
-        # If the entries commit now, their flush must fit next to the copy and the active segment.
-        flush_bytes = size_bytes + (self._active.size_bytes if self._active else 0)
-        return gains and max(total_bytes, flush_bytes) + copy_bytes <= self.pinned_allowance_bytes
+        # If the entries commit now, their flush must fit next to the copy and the segments that stay.
+        return gains and max(total_bytes, size_bytes + kept_bytes) + copy_bytes <= self.pinned_allowance_bytes
 
     def _may_reserve(self) -> bool:
         allowance_bytes = self.allowance_bytes
@@ -479,7 +493,7 @@ class Wal:
         for number, segment in list(self._segments.items()):
             if segment is self._active or number >= eventual_flushed_before_segment:
                 break
-            pinned_by = [shard for shard, index in segment.largest.items() if index > flushed.get(shard, 0)]
+            pinned_by = segment.pinned_by(flushed)
             if pinned_by:
                 break
             # Retained segments have no gaps, and `trim_retained` deletes any excess one file at a time.

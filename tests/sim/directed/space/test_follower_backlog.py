@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from itertools import count, islice
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -377,20 +379,41 @@ async def test_second_stalled_shard_does_not_keep_the_old_copy_of_rewritten_entr
 
 
 @on_simulated_cluster()
-async def test_costly_rewrite_waits_for_a_flush_that_began_in_the_active_segment(
+async def test_costly_rewrite_counts_a_segment_that_was_closed_during_the_flush(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Otherwise one more segment stays, and may take the space that the next flush needs."""
+    """That segment stays, and takes the space that the next flush would need."""
     await stall_entries(cluster, 100, 125)
-    await fill_segment(cluster)
     flusher = cluster.node("n2").storage.flusher
     await flusher.flush()
     async with flusher.lock:
-        await limit(cluster, 16 * MIB, "n2")
-        assert flusher._stalled_for_costly_rewrite()
         await fill_segment(cluster)
+        await limit(cluster, 13 * MIB, "n2")
         assert not flusher._stalled_for_costly_rewrite()
     await cluster.until(lambda: cluster.node("n2").core.wal.size_bytes > 2 * 125 * len(VALUE))
+
+
+@on_simulated_cluster(shards=2)
+async def test_busy_shard_and_slow_store_do_not_starve_the_rewrite_of_a_stalled_shard(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The WAL begins another segment during every flush."""
+    await limit(cluster, 12 * MIB, "n3")
+    cluster.node("n1").replicas[0].raft.commits_paused = True
+    for key in keys_of(0, 40):
+        await outcome(cluster.stub("n1").Put(kv_pb2.PutRequest(key=key.encode(), value=VALUE), timeout=0.1))
+    node = cluster.node("n3")
+
+    async def submit_slowly(*arguments: Any) -> None:
+        await asyncio.sleep(1)
+        await node.env.store_worker.submit(*arguments)
+
+    monkeypatch.setattr(node.storage.flusher, "_store_worker", SimpleNamespace(submit=submit_slowly))
+    for _ in range(280):
+        await kv.put(keys_of(1, 1)[0], VALUE)
+        await asyncio.sleep(0.03)
+    await asyncio.sleep(10)
+    assert not node.storage.driver.out_of_space
 
 
 async def fill_segment(cluster: SimulatedCluster) -> None:
