@@ -365,15 +365,18 @@ class Flusher(Subsystem):
         log = self._log
         if self._driver.out_of_space or not log.needs_truncation:
             return []
-        stalled = self._stalled(log.shards_in_closed_segments(self._flushed))
-        size_bytes = sum(replica.raft.log.size_bytes_after(replica.flushed) for replica in stalled)
-        entries = sum(replica.raft.log.last_index - replica.flushed for replica in stalled)
-        unpinned = self._flushed | {replica.shard: replica.raft.log.last_index for replica in stalled}
-        kept_bytes = log.bytes_kept_by_truncation(unpinned, self._flushed_before_segment)
-        gains = size_bytes <= REWRITE_SIZE_BYTES_MAX and log.gains_from_rewrite(
-            entries, size_bytes, kept_bytes
-        )
-        return stalled if gains else []
+        # If a copy of all shards does not fit, those of the oldest segment may make room for the others.
+        for shards in (log.shards_in_closed_segments(self._flushed), log.pinned_by):
+            stalled = self._stalled(shards)
+            size_bytes = sum(replica.raft.log.size_bytes_after(replica.flushed) for replica in stalled)
+            entries = sum(replica.raft.log.last_index - replica.flushed for replica in stalled)
+            unpinned = self._flushed | {replica.shard: replica.raft.log.last_index for replica in stalled}
+            kept_bytes = log.bytes_kept_by_truncation(unpinned, self._flushed_before_segment)
+            if size_bytes <= REWRITE_SIZE_BYTES_MAX and log.gains_from_rewrite(
+                entries, size_bytes, kept_bytes
+            ):
+                return stalled
+        return []
 
     def _commit(self, part: Mapping[Shard, Rows], paced: bool) -> None:
         """Commit on the store thread, and retry once immediately if there is no space.

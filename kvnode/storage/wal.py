@@ -70,8 +70,8 @@ class _Segment:
         self.largest: dict[Shard, Index] = {}
 
     def pinned_by(self, flushed: Mapping[Shard, Index]) -> list[Shard]:
-        """Return the shards with entries after their `flushed` index. Any thread may ask a closed segment."""
-        return [shard for shard, index in self.largest.items() if index > flushed.get(shard, 0)]
+        """Return the shards with entries after their `flushed` index. Any thread may call this."""
+        return [shard for shard, index in self.largest.copy().items() if index > flushed.get(shard, 0)]
 
 
 class Wal:

@@ -361,16 +361,36 @@ async def test_entries_that_commit_directly_after_their_rewrite_can_be_flushed(
     assert await kv.delete(keys_of(0, 1)[0])
 
 
+async def put_without_commit(cluster: SimulatedCluster, keys: list[str]) -> None:
+    """Stall all shards, and append an entry for each key."""
+    for name in cluster.nodes:
+        for replica in cluster.node(name).replicas.values():
+            replica.raft.commits_paused = replica.raft.leader == name
+    for key in keys:
+        await outcome(cluster.stub("n1").Put(kv_pb2.PutRequest(key=key.encode(), value=VALUE), timeout=0.2))
+
+
+@on_simulated_cluster(shards=2)
+async def test_stalled_shards_are_rewritten_in_turn_if_their_copies_do_not_fit_together(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    node = cluster.node("n2")
+    async with node.storage.flusher.lock:
+        await put_without_commit(cluster, keys_of(0, 50))
+        for _ in range(5):
+            await fill_segment(cluster)
+        await put_without_commit(cluster, keys_of(1, 75))
+        await limit(cluster, 15 * MIB, "n2")
+    await asyncio.sleep(10)
+    assert node.core.wal.size_bytes < 7 * MIB
+
+
 @on_simulated_cluster(shards=2)
 async def test_second_stalled_shard_does_not_keep_the_old_copy_of_rewritten_entries(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    for name in cluster.nodes:
-        for replica in cluster.node(name).replicas.values():
-            replica.raft.commits_paused = replica.raft.leader == name
     keys = keys_of(0, 125)
-    for key in [*keys[:35], *keys_of(1, 1), *keys[35:]]:
-        await outcome(cluster.stub("n1").Put(kv_pb2.PutRequest(key=key.encode(), value=VALUE), timeout=0.2))
+    await put_without_commit(cluster, [*keys[:35], *keys_of(1, 1), *keys[35:]])
     cluster.nodes["n3"].limit_disk(13 * MIB)
     await cluster.until(lambda: cluster.node("n3").core.wal.size_bytes > 2 * len(keys) * len(VALUE))
     resume_commits(cluster)
