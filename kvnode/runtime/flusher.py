@@ -22,14 +22,12 @@ from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.pacer import Pacer
 from kvnode.runtime.space import Space
 from kvnode.runtime.tasks import BackgroundTasks
-from kvnode.runtime.wal_replay import FLUSHED_RECORD
 from kvnode.runtime.worker import Worker
 from kvnode.runtime.write_throttle import allowed_bytes_per_s
 from kvnode.shard.pending_rows import FlushRow, encode_rows
 from kvnode.shard.replica import Replica
 from kvnode.storage.disk import Disk, OutOfSpace, release_retained
 from kvnode.storage.memtable import Table
-from kvnode.storage.records import NodeRecord
 from kvnode.storage.store import Store
 from kvnode.storage.wal import Wal
 from kvnode.types import Index, Seconds, Shard
@@ -44,9 +42,6 @@ FULL_RETRY_INTERVAL: Seconds = 1.0
 
 SHORT_INTERVAL: Seconds = 1.0
 """The flush interval while space is short. Deletes and WAL truncation free nothing until a flush."""
-
-REWRITE_SIZE_BYTES_MAX = 256 * 1024 * 1024
-"""More entries of stalled shards are not rewritten, because they would have to go into one frame."""
 
 PARTS_MAX = 32
 """The approximate maximum number of transactions into which a flush of full memtables is split."""
@@ -298,7 +293,7 @@ class Flusher(Subsystem):
                     table.thaw(flushed=False)
                 self._on_full(failure)
                 if self._flushed_before_segment:
-                    # Entries that were rewritten since then may take the space that this flush needs.
+                    # A crash may have left the old copy of rewritten entries in the space that is missing.
                     await self._log_worker.submit(
                         self._log.truncate, self._flushed, self._flushed_before_segment
                     )
@@ -312,7 +307,7 @@ class Flusher(Subsystem):
             self._flushed_before_segment = segment
             cut = await self._log_worker.submit(self._log.truncate, flushed, segment)
             self._log_size_bytes -= max(0, bytes_before - self._log.size_bytes)
-            self._unpin_log()
+            await self._unpin_log()
             logger.debug("flushed", rows=count, segments_cut=cut)
             return True
 
@@ -322,61 +317,22 @@ class Flusher(Subsystem):
         self._committed_bytes = self._committed_bytes * RATE_MEMORY + size_bytes
         self._committing = self._committing * RATE_MEMORY + self._driver.loop.time() - began
 
-    def _unpin_log(self) -> None:
-        """Rewrite the entries of stalled shards, so that the next flush can truncate the WAL (invariant 31).
+    async def _unpin_log(self) -> None:
+        """Offer the WAL the entries of the stalled shards, which it may rewrite (invariant 31).
 
         A shard that is corrupt or has no majority would otherwise make the WAL grow by all other writes.
         """
-        stalled = self._stalled(self._log.pinned_by)
-        size_bytes = sum(replica.raft.log.size_bytes_after(replica.flushed) for replica in stalled)
-        room_bytes = 0
-        if not self._driver.out_of_space:
-            # A rewrite of more than half a segment must free several times as much as it writes.
-            worthwhile_bytes = max(self._space.storage.segment_size_bytes, self._log.size_bytes // 2)
-            room_bytes = min(worthwhile_bytes, self._log.room_bytes) // 2
-        self._space.is_log_pinned = bool(stalled) and size_bytes > min(room_bytes, REWRITE_SIZE_BYTES_MAX)
-        if self._space.is_log_pinned:
-            stalled = self._stalled_for_costly_rewrite()
-            if not stalled:
-                return
-            # The next flush may not fit until the old copy is deleted, even if the node restarts first.
-            self._driver.write_node_record(NodeRecord(FLUSHED_RECORD, b"%d" % self._flushed_before_segment))
-        for replica in stalled:
-            replica.raft.save_again(replica.flushed)
-            self._driver.wake(replica.shard)
-
-    def _stalled(self, shards: list[Shard]) -> list[Replica]:
-        """Return the replicas of `shards` that have nothing to flush, and whose entries may be rewritten."""
-        pinning = [self._replicas[shard] for shard in shards if shard in self._replicas]
-        # Skip a replica that is installing a snapshot. Rewriting its entries after the snapshot marker would
-        # revive the log that the snapshot has replaced.
-        return [
-            replica
-            for replica in pinning
-            if (replica.applied == replica.flushed or replica.machine.rows.corruption is not None)
-            and not replica.installing
-        ]
-
-    def _stalled_for_costly_rewrite(self) -> list[Replica]:
-        """Return the replicas whose rewrite keeps the WAL from becoming full, if that is about to happen.
-
-        A full WAL rejects a new leader's first entry, without which the stalled entries cannot commit.
-        """
-        log = self._log
-        if self._driver.out_of_space or not log.needs_truncation:
-            return []
-        # If a copy of all shards does not fit, those of the oldest segment may make room for the others.
-        for shards in (log.shards_in_closed_segments(self._flushed), log.pinned_by):
-            stalled = self._stalled(shards)
-            size_bytes = sum(replica.raft.log.size_bytes_after(replica.flushed) for replica in stalled)
-            entries = sum(replica.raft.log.last_index - replica.flushed for replica in stalled)
-            unpinned = self._flushed | {replica.shard: replica.raft.log.last_index for replica in stalled}
-            kept_bytes = log.bytes_kept_by_truncation(unpinned, self._flushed_before_segment)
-            if size_bytes <= REWRITE_SIZE_BYTES_MAX and log.gains_from_rewrite(
-                entries, size_bytes, kept_bytes
+        stalled = {shard: replica for shard, replica in self._replicas.items() if _is_stalled(replica)}
+        is_pinned = any(shard in stalled for shard in self._log.pinned_by)
+        if is_pinned:
+            logs = {shard: r.raft.log.entries_after(r.flushed) for shard, r in stalled.items()}
+            peak_bytes_max = self._space.measured.capacity.directory_bytes - self._store.usage().file_bytes
+            if await self._log_worker.submit(
+                self._log.rewrite, logs, self._flushed, self._flushed_before_segment, peak_bytes_max
             ):
-                return stalled
-        return []
+                self._log_size_bytes = 0  # Only another flush frees the segment before the copy.
+                is_pinned = self._driver.out_of_space
+        self._space.is_log_pinned = is_pinned
 
     def _commit(self, part: Mapping[Shard, Rows], paced: bool) -> None:
         """Commit on the store thread, and retry once immediately if there is no space.
@@ -433,6 +389,12 @@ class Flusher(Subsystem):
         if self._space_task is not None:
             self._space_task.cancel()
             await asyncio.gather(self._space_task, return_exceptions=True)
+
+
+def _is_stalled(replica: Replica) -> bool:
+    """Return True if neither the next flush nor a snapshot is about to free the replica's entries."""
+    can_flush = replica.applied != replica.flushed and replica.machine.rows.corruption is None
+    return not (can_flush or replica.installing)
 
 
 def _split_transactions(

@@ -34,6 +34,7 @@ from kvnode.storage.records import (
     NodeRecord,
     Record,
 )
+from kvnode.storage.wal import FLUSHED_RECORD
 from kvnode.types import Entry, HardState, Hlc, Index, Shard, Term
 
 IDENTITY_RECORD = 1
@@ -42,14 +43,14 @@ PEERS_RECORD = 3
 ALIVE_RECORD = 4
 MAP_RECORD = 5
 FORMER_RECORD = 6
-FLUSHED_RECORD = 7
 """The kinds of node records of which only the latest counts.
 
 - PEERS: the latest known incarnation of each peer (`runtime.incarnations`).
 - ALIVE: a time at which the node was running, in Unix milliseconds.
 - MAP: the cluster map.
 - FORMER: the last log position of each replica that was removed from this node.
-- FLUSHED: a segment before which all eventual writes and events are in the store.
+
+Kind 7 is `FLUSHED_RECORD`, which the WAL writes itself.
 """
 NODE_EVENT_RECORD = 17
 LEADERSHIP_RECORD = 18

@@ -17,8 +17,9 @@ Invariants:
   one. While there is no spare, the end of the active segment is reserved for hard states and node records.
 - A truncated segment that a lagging follower needs is renamed to `log-retained-<number>`. Recovery deletes
   such files without reading them, and they count toward none of the WAL's sizes.
+- `rewrite` never changes the log that recovery yields after a shard's flushed index.
 
-Only the WAL thread calls `write`, `reserve_spare`, `truncate`, `trim_retained` and `index_of`.
+Only the WAL thread calls `write`, `reserve_spare`, `truncate`, `rewrite`, `trim_retained` and `index_of`.
 """
 
 from __future__ import annotations
@@ -42,10 +43,12 @@ from kvnode.storage.wal_index import (
     retained_name,
     segment_name,
 )
-from kvnode.types import Index, Shard
+from kvnode.types import Entry, Index, Shard
 
 SEGMENT_SIZE_BYTES_DEFAULT: Final = 64 * 1024 * 1024
 SPARE_NAME: Final = "log-spare"
+FLUSHED_RECORD: Final = 7
+"""The kind of node record that names a segment before which all eventual writes and events are flushed."""
 _NAME: Final = re.compile(r"log-(\d{16})")
 _SEGMENT: Final = struct.Struct("<HHIQQ")
 """The segment header: format version, two reserved fields, segment number, and size in bytes.
@@ -55,6 +58,16 @@ The records that are carried over from earlier segments follow it.
 _RESERVE_SIZE_BYTES_MIN: Final = 2048
 _ENTRY_OVERHEAD_BYTES: Final = 32
 """An upper bound on the size of an entry's record without its data."""
+_CHEAP_COPY_BYTES_MAX: Final = 256 * 1024 * 1024
+"""A larger copy delays other writes for so long that only a WAL that is running out of room makes it."""
+
+_Logs = dict[Shard, Sequence[Entry]]
+
+
+def _copy_bytes(logs: _Logs) -> int:
+    """Return an upper bound on the size of a frame with these entries and one short node record."""
+    size_bytes = sum(len(entry.data) + _ENTRY_OVERHEAD_BYTES for log in logs.values() for entry in log)
+    return frame.frame_size(size_bytes + _ENTRY_OVERHEAD_BYTES)
 
 
 class _Segment:
@@ -70,8 +83,8 @@ class _Segment:
         self.largest: dict[Shard, Index] = {}
 
     def pinned_by(self, flushed: Mapping[Shard, Index]) -> list[Shard]:
-        """Return the shards with entries after their `flushed` index. Any thread may call this."""
-        return [shard for shard, index in self.largest.copy().items() if index > flushed.get(shard, 0)]
+        """Return the shards with entries after their `flushed` index."""
+        return [shard for shard, index in self.largest.items() if index > flushed.get(shard, 0)]
 
 
 class Wal:
@@ -108,6 +121,8 @@ class Wal:
         self._is_starting = False
         self.pinned_by: list[Shard] = []
         """The shards whose unflushed entries stopped the last truncation from deleting a segment."""
+        self._is_stuck = False
+        """True if the last truncation left the WAL without a spare, and no rewrite has followed."""
         self.retention_bytes = 0
         """The space that retained segments may take."""
         self.needed_after: Mapping[Shard, Index] = {}
@@ -150,31 +165,6 @@ class Wal:
         active = self._active
         active_bytes = 0 if active is None else active.size_bytes - active.used_bytes
         return max(active_bytes, self._spare_size_bytes) - self._reserve_size_bytes
-
-    def shards_in_closed_segments(self, flushed: Mapping[Shard, Index]) -> list[Shard]:
-        """Return the shards that have entries after their `flushed` index outside the active segment."""
-        closed = list(self._segments.values())[:-1]
-        return sorted({shard for segment in closed for shard in segment.pinned_by(flushed)})
-
-    def bytes_kept_by_truncation(self, flushed: Mapping[Shard, Index], before_segment: int) -> int:
-        """Return the size of the segments that `truncate` would keep, given the same arguments."""
-        kept_bytes = 0
-        for segment in list(self._segments.values()):
-            if kept_bytes or segment.number >= before_segment or segment.pinned_by(flushed):
-                kept_bytes += segment.size_bytes
-        return kept_bytes
-
-    def gains_from_rewrite(self, entries: int, size_bytes: int, kept_bytes: int) -> bool:
-        """Return True if a copy of the entries that prevent truncation fits, and makes room for a segment.
-
-        `kept_bytes` is the size of the segments that stay until the next flush despite the copy.
-        """
-        copy_bytes = frame.frame_size(size_bytes + entries * _ENTRY_OVERHEAD_BYTES) + self._reserve_size_bytes
-        total_bytes = sum(segment.size_bytes for segment in list(self._segments.values()))
-        # A WAL of one segment always gets a spare, however little the rewrite has freed.
-        gains = not self._spare_size_bytes or copy_bytes + self._segment_size_bytes <= total_bytes
-        # If the entries commit now, their flush must fit next to the copy and the segments that stay.
-        return gains and max(total_bytes, size_bytes + kept_bytes) + copy_bytes <= self.pinned_allowance_bytes
 
     def _may_reserve(self) -> bool:
         allowance_bytes = self.allowance_bytes
@@ -389,13 +379,14 @@ class Wal:
         No flush frees the WAL before then. The shard can answer its leader only after the hard states and
         node records. A snapshot's marker, or an entry that conflicts, replaces the entries in the way.
         """
-        is_needed = not bulky or any(
+        # Node records never stop, so they would take the room for a rewrite while a slow flush delays it.
+        is_needed = (self._is_stuck and not bulky) or any(
             isinstance(record, EntryRecord)
             and record.shard in self.pinned_by
             and (record.kind == SNAPSHOT_MARK or record.index <= self.index_of(record.shard).last_index)
             for record in batch
         )
-        total_bytes = size_bytes + sum(segment.size_bytes for segment in self._segments.values())
+        total_bytes = size_bytes + self._allocated_bytes()
         fits = total_bytes + self._reserve_size_bytes <= self.pinned_allowance_bytes
         return bool(self.pinned_by) and is_needed and fits
 
@@ -513,7 +504,116 @@ class Wal:
             self._forget_deleted()
         if removed and not self._spare_size_bytes:
             self.reserve_spare()  # Do this now, before the store or another program takes the space.
+        self._is_stuck = not self._spare_size_bytes
         return removed
+
+    def rewrite(
+        self,
+        stalled: Mapping[Shard, Sequence[Entry]],
+        flushed: Mapping[Shard, Index],
+        before_segment: int,
+        peak_bytes_max: int,
+    ) -> bool:
+        """Copy the entries that stopped `truncate` to the end of the WAL, and truncate again (invariant 31).
+
+        Only durable entries are copied, so the copy may overtake the batches that are waiting for space.
+
+        Args:
+            stalled: The entries after the `flushed` index of each shard that has nothing to flush.
+            flushed: The first argument of that truncation.
+            before_segment: Its second argument.
+            peak_bytes_max: The size that the WAL may have until the old copy is deleted.
+
+        Returns:
+            False if nothing was written, because a copy does not fit or is not worth its cost yet.
+            Otherwise, another flush may free more.
+
+        Raises:
+            DiskFailed: All later writes will fail.
+        """
+        durable: _Logs = {}
+        for shard, entries in stalled.items():
+            if prefix := self.index_of(shard).durable_prefix(entries):
+                durable[shard] = prefix
+        logs = self._choose_copy(durable, flushed, before_segment, peak_bytes_max)
+        try:
+            if logs:
+                self._write_copy(logs, before_segment)
+            elif self._needs_roll_for_copy(durable, flushed, before_segment, peak_bytes_max):
+                self._roll(0)
+            else:
+                return False
+        except OutOfSpace:
+            return False
+        self.truncate(flushed, before_segment)
+        self._is_stuck = False
+        return True
+
+    def _write_copy(self, logs: _Logs, before_segment: int) -> None:
+        # After a crash, no flush may fit until the truncation has been repeated.
+        batch: list[Record] = [NodeRecord(FLUSHED_RECORD, b"%d" % before_segment)]
+        # Each record discards the shard's later entries, so all of them must be in one frame.
+        for shard, entries in logs.items():
+            batch.extend(EntryRecord(shard, e.index, e.term, e.kind, e.data) for e in entries)
+        size_bytes = _copy_bytes(logs)
+        if not self._spare_size_bytes and size_bytes > self.preallocated_room_bytes:
+            self._roll(size_bytes)
+        self.write(batch)
+
+    def _needs_roll_for_copy(
+        self, stalled: _Logs, flushed: Mapping[Shard, Index], before_segment: int, peak_bytes_max: int
+    ) -> bool:
+        """Return True if a copy will fit once the active segment of a full WAL can be deleted too."""
+        if not stalled or self._spare_size_bytes or before_segment != self.active_segment:
+            return False
+        if any(shard not in stalled for each in self._segments.values() for shard in each.pinned_by(flushed)):
+            return False
+        return self._copy_fits(
+            stalled, flushed, before_segment + 1, peak_bytes_max - 2 * self._reserve_size_bytes
+        )
+
+    def _choose_copy(
+        self, stalled: _Logs, flushed: Mapping[Shard, Index], before_segment: int, peak_bytes_max: int
+    ) -> _Logs:
+        """Return the logs to copy now: all of them, those that pin the oldest segment, or none."""
+        oldest = {shard: stalled[shard] for shard in self.pinned_by if shard in stalled}
+        if oldest and self.needs_truncation:
+            # A full WAL rejects a new leader's first entry, without which the stalled entries cannot commit.
+            gain_bytes = self._allocated_bytes() - _copy_bytes(stalled) - self._reserve_size_bytes
+            gains = gain_bytes >= self._segment_size_bytes
+            # A complete copy leaves one segment, which always gets a spare, however little it has freed.
+            is_useful = gains or not self._spare_size_bytes
+            if is_useful and self._copy_fits(stalled, flushed, before_segment, peak_bytes_max):
+                return stalled
+            if gains and self._copy_fits(oldest, flushed, before_segment, peak_bytes_max):
+                return oldest
+        # A copy of more than half a segment must free several times as much as it writes.
+        cheap_bytes = min(max(self._segment_size_bytes, self.size_bytes // 2), self.room_bytes) // 2
+        return oldest if _copy_bytes(oldest) <= min(cheap_bytes, _CHEAP_COPY_BYTES_MAX) else {}
+
+    def _copy_fits(
+        self, logs: _Logs, flushed: Mapping[Shard, Index], before_segment: int, peak_bytes_max: int
+    ) -> bool:
+        """Return True if the disk has room for the copy, and the copy takes none that a flush may need."""
+        size_bytes = _copy_bytes(logs)
+        added_bytes = 0
+        if self._spare_size_bytes or size_bytes > self.preallocated_room_bytes:
+            added_bytes = size_bytes + self._reserve_size_bytes
+        kept_bytes = 0
+        for segment in self._segments.values():
+            is_pinned = any(shard not in logs for shard in segment.pinned_by(flushed))
+            if kept_bytes or is_pinned or segment.number >= before_segment:
+                kept_bytes += segment.size_bytes
+        total_bytes = self._allocated_bytes()
+        return (
+            size_bytes <= frame.PAYLOAD_SIZE_BYTES_MAX
+            and total_bytes + added_bytes <= peak_bytes_max
+            # The entries may commit before the next flush has freed the segments that stay.
+            and kept_bytes + added_bytes <= max(total_bytes, self.pinned_allowance_bytes - size_bytes)
+        )
+
+    def _allocated_bytes(self) -> int:
+        return sum(segment.size_bytes for segment in self._segments.values())
 
     @property
     def has_retained(self) -> bool:

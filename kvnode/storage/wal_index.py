@@ -15,6 +15,7 @@ Invariant 35: an entry that is served from the WAL is exactly the committed entr
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvnode.errors import Corrupt
@@ -104,6 +105,15 @@ class ShardIndex:
             self._open_block = block if previous_term else None
             self._last_term = record.term
         self.last_index = index
+
+    def durable_prefix(self, entries: Sequence[Entry]) -> Sequence[Entry]:
+        """Return the consecutive `entries` up to the WAL's last one, or none if they do not include it.
+
+        By Log Matching (Ongaro 2014, section 3.5), writing the result again does not change the WAL's log.
+        """
+        count = self.last_index - entries[0].index + 1 if entries else 0
+        is_included = 0 < count <= len(entries) and entries[count - 1].term == self._last_term
+        return entries[:count] if is_included else []
 
     def forget_before(self, segment: int) -> None:
         """Drop the checkpoints of the segments before this one, because they have been deleted."""

@@ -182,12 +182,6 @@ class Raft:
         self._entries_saved = self.log.last_index
         return due
 
-    def save_again(self, after: Index) -> None:
-        """Make `entries_due` return the entries after `after` again, so that their old records can be
-        deleted.
-        """
-        self._entries_saved = min(self._entries_saved, after)
-
     def on_durable(self, index: Index, term: Term, hard_term: Term, now: Seconds) -> None:
         """Record that the entries up to (index, term) and the hard state of `hard_term` are durable."""
         self._durable_term = max(self._durable_term, hard_term)

@@ -76,6 +76,11 @@ class RaftLog:
             chosen.append(entry)
         return chosen
 
+    def entries_after(self, index: Index) -> list[Entry]:
+        """Return a new list of all entries after `index`, which must not be below the offset."""
+        invariant(index >= self.offset, "entry %s is compacted, the log starts after %s", index, self.offset)
+        return self._entries[index - self.offset :]
+
     def append(self, entries: Sequence[Entry]) -> None:
         """Append entries, which are not yet stable."""
         if entries:

@@ -9,9 +9,9 @@ import pytest
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient
 from kvnode.node import Node
-from kvnode.runtime import flusher
 from kvnode.runtime.wal_replay import ALIVE_RECORD
 from kvnode.shard.pending_rows import LOCAL
+from kvnode.storage import wal
 from kvnode.storage.records import NodeRecord
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.steps import outcome
@@ -31,7 +31,7 @@ async def check_truncation_keeps_the_log(cluster: SimulatedCluster, name: str, l
     node = cluster.node(name)
     await fill_segments(node)
     await node.storage.flusher.flush()
-    assert node.core.wal.pinned_by == [0]
+    assert node.replicas[0].flushed < last_index
     await asyncio.sleep(cluster.config.storage.flush_interval_s + 1)
     assert node.core.wal.size_bytes <= cluster.config.storage.segment_size_bytes
     cluster.nodes[name].lose_power()
@@ -102,7 +102,7 @@ async def test_pending_rows_are_deleted_after_a_snapshot_has_sequenced_them(
 async def test_entries_above_the_limit_are_not_rewritten(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(flusher, "REWRITE_SIZE_BYTES_MAX", 1_000)
+    monkeypatch.setattr(wal, "_CHEAP_COPY_BYTES_MAX", 1_000)
     node = cluster.node("n1")
     cluster.cut_off("n1")
     await outcome(cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"k", value=bytes(2_000)), timeout=3))
@@ -114,7 +114,7 @@ async def test_entries_above_the_limit_are_not_rewritten(
 
 
 @on_simulated_cluster()
-async def test_rewrite_that_finds_the_disk_full_does_not_block_the_removal(
+async def test_entries_that_find_the_disk_full_do_not_block_the_removal(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     node = cluster.node("n1")
@@ -124,7 +124,7 @@ async def test_rewrite_that_finds_the_disk_full_does_not_block_the_removal(
     large_put = kv_pb2.PutRequest(key=b"uncommitted", value=bytes(500_000))
     await asyncio.gather(*(outcome(cluster.stub("n1").Put(large_put, timeout=1)) for _ in range(6)))
     await node.storage.flusher.flush()
-    replica.raft.save_again(replica.flushed)
+    replica.raft._entries_saved = replica.flushed  # This queues the entries for the WAL again.
     disk.capacity_bytes -= disk.free_bytes()
     await cluster.until(lambda: node.storage.driver.writing_blocked)
     node.membership.replica_manager.remove_replica(0)

@@ -6,6 +6,7 @@ import asyncio
 from itertools import count, islice
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -27,6 +28,26 @@ from tests.sim.machine import EPOCH_MS
 def keys_of(shard: int, number: int) -> list[str]:
     """Return `number` keys that belong to `shard` in a cluster of two shards."""
     return list(islice((key for n in count() if shard_of((key := f"key/{n}").encode(), 2) == shard), number))
+
+
+def prevent_rewrites(cluster: SimulatedCluster, name: str) -> None:
+    """Make the node behave as if no copy of its stalled entries fitted."""
+    cluster.node(name).core.wal.rewrite = lambda *_: False  # type: ignore[method-assign]
+
+
+async def interrupt_rewrite(cluster: SimulatedCluster, name: str) -> None:
+    """Wait for a rewrite that keeps the old copy, like one that a crash has interrupted."""
+    wal = cluster.node(name).core.wal
+    write_copy = wal._write_copy
+    is_written = asyncio.Event()
+
+    def write_and_fail(*arguments: Any) -> None:
+        write_copy(*arguments)
+        is_written.set()
+        raise OutOfSpace("the test")
+
+    with patch.object(wal, "_write_copy", write_and_fail):
+        await asyncio.wait_for(is_written.wait(), 30)
 
 
 async def build_backlog(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str]) -> None:
@@ -245,6 +266,7 @@ async def test_follower_without_wal_space_learns_from_a_new_leader_what_is_commi
 ) -> None:
     """Entries that are not known to be committed fill the WAL. Only applying them lets a flush free it."""
     follower = cluster.node("n3")
+    prevent_rewrites(cluster, "n3")
     cluster.node("n1").replicas[0].raft.commits_paused = True
     cluster.node("n2").storage.flusher._entries_retained = 10_000  # A snapshot would hide the fault.
     cluster.nodes["n3"].limit_disk(4 * MIB)
@@ -271,6 +293,7 @@ async def test_deposed_leader_whose_wal_is_full_of_uncommitted_entries_catches_u
     """The entries conflict with the new leader's, and reach beyond the snapshot that replaces them."""
     await kv.put("key", bytes(MIB // 16))
     await limit(cluster, 7 * MIB, "n1")
+    prevent_rewrites(cluster, "n1")
     node = cluster.node("n1")
     raft = node.replicas[0].raft
     data = raft.log.entry(raft.log.last_index).data
@@ -341,7 +364,7 @@ async def commit_after_rewrite(cluster: SimulatedCluster) -> None:
     await write_node_records(cluster, 10)
     await asyncio.sleep(3)
     padding = asyncio.ensure_future(write_node_records(cluster, 10))
-    await cluster.until(lambda: cluster.node("n2").core.wal.size_bytes > 2 * 40 * len(VALUE))
+    await interrupt_rewrite(cluster, "n2")
     padding.cancel()
     resume_commits(cluster)
 
@@ -392,25 +415,10 @@ async def test_second_stalled_shard_does_not_keep_the_old_copy_of_rewritten_entr
     keys = keys_of(0, 125)
     await put_without_commit(cluster, [*keys[:35], *keys_of(1, 1), *keys[35:]])
     cluster.nodes["n3"].limit_disk(13 * MIB)
-    await cluster.until(lambda: cluster.node("n3").core.wal.size_bytes > 2 * len(keys) * len(VALUE))
+    await interrupt_rewrite(cluster, "n3")
     resume_commits(cluster)
     await asyncio.sleep(20)
     assert cluster.node("n3").replicas[0].flushed > len(keys)
-
-
-@on_simulated_cluster()
-async def test_costly_rewrite_counts_a_segment_that_was_closed_during_the_flush(
-    cluster: SimulatedCluster, kv: AsyncClient
-) -> None:
-    """That segment stays, and takes the space that the next flush would need."""
-    await stall_entries(cluster, 100, 125)
-    flusher = cluster.node("n2").storage.flusher
-    await flusher.flush()
-    async with flusher.lock:
-        await fill_segment(cluster)
-        await limit(cluster, 13 * MIB, "n2")
-        assert not flusher._stalled_for_costly_rewrite()
-    await cluster.until(lambda: cluster.node("n2").core.wal.size_bytes > 2 * 125 * len(VALUE))
 
 
 @on_simulated_cluster(shards=2)

@@ -1,0 +1,142 @@
+"""Tests that rewriting stalled entries frees the WAL (invariant 31) and changes no log (invariant 14)."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from kvnode.runtime.wal_replay import SNAPSHOT_MARK, replay
+from kvnode.storage.records import EntryRecord, NodeRecord
+from kvnode.storage.wal import Wal
+from kvnode.types import Entry, Shard
+from tests.sim.disk import SimulatedDisk
+
+SEGMENT_BYTES = 64 * 1024
+AMPLE_BYTES = 1000 * SEGMENT_BYTES
+
+
+class StalledWal:
+    """A WAL and the logs of its shards, which flush nothing."""
+
+    def __init__(self) -> None:
+        self.disk = SimulatedDisk(random.Random(1))
+        self.wal = Wal(self.disk, SEGMENT_BYTES)
+        list(self.wal.recover())
+        self.logs: dict[Shard, list[Entry]] = {}
+
+    def append(self, shard: Shard, size_bytes: int) -> None:
+        log = self.logs.setdefault(shard, [])
+        log.append(entry := Entry(len(log) + 1, 1, 1, bytes(size_bytes)))
+        self.wal.write([EntryRecord(shard, entry.index, entry.term, entry.kind, entry.data)])
+
+    def pad(self, size_bytes: int) -> None:
+        self.wal.write([NodeRecord(20, bytes(size_bytes))])
+
+    def use_spare(self, shard: Shard, size_bytes: int) -> None:
+        """Append entries until the WAL has begun its last permitted segment."""
+        self.wal.allowance_bytes = 0
+        while self.wal.reserve_spare():
+            self.append(shard, size_bytes)
+
+    def flush(self, peak_bytes: int = AMPLE_BYTES) -> bool:
+        """Do what follows a flush, and return the result of the rewrite."""
+        segment = self.wal.active_segment
+        self.wal.truncate({}, segment)
+        return bool(self.wal.pinned_by) and self.wal.rewrite(self.logs, {}, segment, peak_bytes)
+
+    @property
+    def file_bytes(self) -> int:
+        return sum(self.disk.usage().sizes.values())
+
+    @property
+    def entry_bytes(self) -> int:
+        return sum(len(entry.data) for log in self.logs.values() for entry in log)
+
+    def recovered(self) -> dict[Shard, list[Entry]]:
+        shards = replay(Wal(self.disk, SEGMENT_BYTES).recover()).shards
+        return {shard: recovery.entries for shard, recovery in shards.items()}
+
+
+def random_full_wal(rng: random.Random) -> StalledWal:
+    stalled = StalledWal()
+    shards = rng.randint(1, 4)
+    padding = rng.choice((0.0, 0.3, 0.9))
+    size_bytes_max = rng.choice((SEGMENT_BYTES // 8, SEGMENT_BYTES, 4 * SEGMENT_BYTES))
+    for _ in range(rng.randint(1, 12)):
+        if rng.random() < padding:
+            stalled.pad(rng.randrange(SEGMENT_BYTES))
+        else:
+            stalled.append(rng.randrange(shards), rng.randrange(size_bytes_max))
+    stalled.use_spare(rng.randrange(shards), rng.randrange(2000, size_bytes_max))
+    return stalled
+
+
+def test_any_full_wal_gets_a_spare_if_a_copy_and_a_segment_fit() -> None:
+    for seed in range(200):
+        rng = random.Random(seed)
+        stalled = random_full_wal(rng)
+        peak_bytes = stalled.disk.capacity_bytes = stalled.file_bytes + stalled.entry_bytes + SEGMENT_BYTES
+        stalled.wal.pinned_allowance_bytes = rng.randrange(peak_bytes)
+        for _ in range(8):
+            stalled.flush(peak_bytes)
+        assert stalled.wal.reserve_spare(), seed
+        assert stalled.recovered() == stalled.logs, seed
+
+
+def test_rewrites_end_and_stay_within_their_limit_whatever_the_room() -> None:
+    for seed in range(200):
+        rng = random.Random(seed)
+        stalled = random_full_wal(rng)
+        peak_bytes = stalled.file_bytes + rng.randrange(stalled.entry_bytes + SEGMENT_BYTES)
+        stalled.wal.pinned_allowance_bytes = rng.randrange(peak_bytes)
+        for _ in range(12):
+            stalled.flush(peak_bytes)
+            assert stalled.wal.size_bytes <= peak_bytes, seed
+        assert not stalled.flush(peak_bytes), seed
+        assert stalled.recovered() == stalled.logs, seed
+
+
+@pytest.mark.parametrize("change", ["longer", "shorter", "conflicting", "removed"])
+def test_log_in_memory_that_differs_from_the_wal_does_not_change_it(change: str) -> None:
+    """The records that make the difference are on their way, or were written after the log was read."""
+    stalled = StalledWal()
+    stalled.use_spare(0, 10_000)
+    stalled.wal.pinned_allowance_bytes = AMPLE_BYTES
+    stalled.wal.truncate({}, 2)
+    log = stalled.logs[0]
+    expected = list(log)
+    if change == "longer":
+        log.append(Entry(len(log) + 1, 1, 1, b"queued"))
+    elif change == "shorter":
+        log.pop()
+    elif change == "conflicting":
+        log[-1] = Entry(len(log), 2, 1, b"queued")
+    else:
+        stalled.wal.write([EntryRecord(0, 0, 0, SNAPSHOT_MARK, b"")])
+        expected = [Entry(0, 0, SNAPSHOT_MARK, b"")]
+    assert stalled.wal.rewrite(stalled.logs, {}, 2, AMPLE_BYTES) == (change == "longer")
+    assert stalled.recovered() == {0: expected}
+
+
+def test_copy_waits_if_the_segments_that_stay_would_leave_no_room_for_its_flush() -> None:
+    stalled = StalledWal()
+    stalled.append(0, 3 * SEGMENT_BYTES)
+    flush_began_in = stalled.wal.active_segment + 1
+    for _ in range(3):
+        stalled.append(0, SEGMENT_BYTES)
+    stalled.use_spare(0, 10_000)
+    stalled.wal.pinned_allowance_bytes = stalled.file_bytes + stalled.entry_bytes + SEGMENT_BYTES
+    stalled.wal.truncate({}, flush_began_in)
+    assert not stalled.wal.rewrite(stalled.logs, {}, flush_began_in, AMPLE_BYTES)
+    assert stalled.flush()
+
+
+@pytest.mark.interpreted
+def test_full_wal_copies_more_than_the_limit_for_cheap_copies(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvnode.storage.wal._CHEAP_COPY_BYTES_MAX", 1000)
+    stalled = StalledWal()
+    stalled.use_spare(0, 10_000)
+    while stalled.flush():
+        pass
+    assert stalled.wal.reserve_spare()
