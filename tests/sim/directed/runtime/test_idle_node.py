@@ -98,6 +98,7 @@ async def test_pending_rows_are_deleted_after_a_snapshot_has_sequenced_them(
     assert not list(node.env.store.scan(0, LOCAL, LOCAL_END))
 
 
+@pytest.mark.interpreted
 @on_simulated_cluster()
 async def test_entries_above_the_limit_are_not_rewritten(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch

@@ -260,6 +260,7 @@ async def test_new_leader_of_small_disks_accepts_writes_before_its_followers_hav
     await writer
 
 
+@pytest.mark.interpreted
 @on_simulated_cluster(shards=1)
 async def test_follower_without_wal_space_learns_from_a_new_leader_what_is_committed(
     cluster: SimulatedCluster, kv: AsyncClient
@@ -285,6 +286,7 @@ async def test_follower_without_wal_space_learns_from_a_new_leader_what_is_commi
     await cluster.until(lambda: follower.replicas[0].applied == cluster.node("n2").replicas[0].applied)
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("is_log_compacted", [False, True])
 @on_simulated_cluster(shards=1)
 async def test_deposed_leader_whose_wal_is_full_of_uncommitted_entries_catches_up(
@@ -369,6 +371,7 @@ async def commit_after_rewrite(cluster: SimulatedCluster) -> None:
     resume_commits(cluster)
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("restarts", [0, 1, 3])
 @on_simulated_cluster()
 async def test_entries_that_commit_directly_after_their_rewrite_can_be_flushed(
@@ -408,6 +411,7 @@ async def test_stalled_shards_are_rewritten_in_turn_if_their_copies_do_not_fit_t
     assert node.core.wal.size_bytes < 7 * MIB
 
 
+@pytest.mark.interpreted
 @on_simulated_cluster(shards=2)
 async def test_second_stalled_shard_does_not_keep_the_old_copy_of_rewritten_entries(
     cluster: SimulatedCluster, kv: AsyncClient
@@ -456,6 +460,7 @@ def fail_to_commit(*_: object) -> None:
     raise OutOfSpace("the test")
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("is_eventual", [False, True])
 @on_simulated_cluster()
 async def test_failed_flush_truncates_nothing_that_the_store_lacks(
