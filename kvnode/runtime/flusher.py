@@ -326,9 +326,8 @@ class Flusher(Subsystem):
         is_pinned = any(shard in stalled for shard in self._log.pinned_by)
         if is_pinned:
             logs = {shard: r.raft.log.entries_after(r.flushed) for shard, r in stalled.items()}
-            peak_bytes_max = self._space.measured.capacity.directory_bytes - self._store.usage().file_bytes
             if await self._log_worker.submit(
-                self._log.rewrite, logs, self._flushed, self._flushed_before_segment, peak_bytes_max
+                self._log.rewrite, logs, self._flushed, self._flushed_before_segment
             ):
                 self._log_size_bytes = 0  # Only another flush frees the segment before the copy.
                 is_pinned = self._driver.out_of_space

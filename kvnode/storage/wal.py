@@ -107,6 +107,8 @@ class Wal:
         """The WAL's own space limit, which replaces the quota, or None. Two segments are always allowed."""
         self.pinned_allowance_bytes = 0
         """The larger limit for the records that a shard needs in order to stop preventing truncation."""
+        self.peak_bytes_max = 0
+        """The still larger limit that applies until a rewrite has deleted the old copy."""
         self._segment_size_bytes = frame.frame_size(segment_size_bytes - frame.HEADER_SIZE_BYTES - 1)
         self._reserve_size_bytes = max(_RESERVE_SIZE_BYTES_MIN, self._segment_size_bytes // 16)
         self._segments: dict[int, _Segment] = {}
@@ -123,6 +125,8 @@ class Wal:
         """The shards whose unflushed entries stopped the last truncation from deleting a segment."""
         self._is_stuck = False
         """True if the last truncation left the WAL without a spare, and no rewrite has followed."""
+        self._awaits_conflict = False
+        """True if the last `rewrite` found entries here that a new leader has replaced in memory."""
         self.retention_bytes = 0
         """The space that retained segments may take."""
         self.needed_after: Mapping[Shard, Index] = {}
@@ -379,16 +383,19 @@ class Wal:
         No flush frees the WAL before then. The shard can answer its leader only after the hard states and
         node records. A snapshot's marker, or an entry that conflicts, replaces the entries in the way.
         """
-        # Node records never stop, so they would take the room for a rewrite while a slow flush delays it.
-        is_needed = (self._is_stuck and not bulky) or any(
+        replaces_entries = any(
             isinstance(record, EntryRecord)
-            and record.shard in self.pinned_by
             and (record.kind == SNAPSHOT_MARK or record.index <= self.index_of(record.shard).last_index)
             for record in batch
         )
-        total_bytes = size_bytes + self._allocated_bytes()
-        fits = total_bytes + self._reserve_size_bytes <= self.pinned_allowance_bytes
-        return bool(self.pinned_by) and is_needed and fits
+        # Node records never stop, so they would take the room for a rewrite while a slow flush delays it.
+        if not self.pinned_by or not (replaces_entries or (self._is_stuck and not bulky)):
+            return False
+        limit_bytes = self.pinned_allowance_bytes
+        if (replaces_entries or self._awaits_conflict) and size_bytes <= self._segment_size_bytes:
+            # The shard cannot be rewritten until this batch has been written.
+            limit_bytes = max(limit_bytes, self.peak_bytes_max)
+        return self._allocated_bytes() + size_bytes + self._reserve_size_bytes <= limit_bytes
 
     def reserve_spare(self) -> bool:
         """Preallocate the next segment if there is space. Return True if it is preallocated."""
@@ -401,8 +408,11 @@ class Wal:
         self._spare_size_bytes = max(self._spare_size_bytes, self._segment_size_bytes)
         return True
 
-    def _roll(self, size_bytes: int) -> None:
-        """Turn the spare file into the new active segment, with room for a frame of `size_bytes`."""
+    def _roll(self, size_bytes: int, batch: Sequence[Record] = ()) -> None:
+        """Turn the spare file into the new active segment, with room for a frame of `size_bytes`.
+
+        If that frame's `batch` is given, the segment survives a crash only together with it.
+        """
         parts = [b""]
         kept_bytes = records.encode_into(parts, self._hard_states.values())
         kept_bytes += records.encode_into(parts, self._node_records.values())
@@ -413,12 +423,18 @@ class Wal:
         segment = _Segment(self.active_segment + 1, self._spare_size_bytes)
         parts[0] = _SEGMENT.pack(self.format_version, 0, 0, segment.number, segment.size_bytes)
         self._append(SPARE_NAME, segment, parts, kept_bytes, frame.SEGMENT)
+        header_bytes = segment.used_bytes
+        if batch:
+            parts = []
+            self._append(SPARE_NAME, segment, parts, records.encode_into(parts, batch), frame.BATCH)
         self._disk.rename(SPARE_NAME, segment.name)
         self._disk.sync_directory()
         if self._active:
             self._disk.close(self._active.name)
         self._segments[segment.number] = self._active = segment
         self._spare_size_bytes = 0
+        if batch:
+            self._account(segment, batch, segment.used_bytes - header_bytes)
         self.reserve_spare()
 
     def _append(self, name: str, segment: _Segment, parts: list[bytes], size_bytes: int, kind: int) -> None:
@@ -508,11 +524,7 @@ class Wal:
         return removed
 
     def rewrite(
-        self,
-        stalled: Mapping[Shard, Sequence[Entry]],
-        flushed: Mapping[Shard, Index],
-        before_segment: int,
-        peak_bytes_max: int,
+        self, stalled: Mapping[Shard, Sequence[Entry]], flushed: Mapping[Shard, Index], before_segment: int
     ) -> bool:
         """Copy the entries that stopped `truncate` to the end of the WAL, and truncate again (invariant 31).
 
@@ -522,7 +534,6 @@ class Wal:
             stalled: The entries after the `flushed` index of each shard that has nothing to flush.
             flushed: The first argument of that truncation.
             before_segment: Its second argument.
-            peak_bytes_max: The size that the WAL may have until the old copy is deleted.
 
         Returns:
             False if nothing was written, because a copy does not fit or is not worth its cost yet.
@@ -531,15 +542,18 @@ class Wal:
         Raises:
             DiskFailed: All later writes will fail.
         """
+        self._awaits_conflict = False
         durable: _Logs = {}
         for shard, entries in stalled.items():
             if prefix := self.index_of(shard).durable_prefix(entries):
                 durable[shard] = prefix
-        logs = self._choose_copy(durable, flushed, before_segment, peak_bytes_max)
+            elif entries and entries[0].index <= self.index_of(shard).last_index:
+                self._awaits_conflict = True
+        logs = self._choose_copy(durable, flushed, before_segment)
         try:
             if logs:
                 self._write_copy(logs, before_segment)
-            elif self._needs_roll_for_copy(durable, flushed, before_segment, peak_bytes_max):
+            elif self._needs_roll_for_copy(durable, flushed, before_segment):
                 self._roll(0)
             else:
                 return False
@@ -556,25 +570,26 @@ class Wal:
         for shard, entries in logs.items():
             batch.extend(EntryRecord(shard, e.index, e.term, e.kind, e.data) for e in entries)
         size_bytes = _copy_bytes(logs)
-        if not self._spare_size_bytes and size_bytes > self.preallocated_room_bytes:
-            self._roll(size_bytes)
-        self.write(batch)
+        if self._fits_active_segment(size_bytes):
+            self.write(batch)
+        else:
+            self._roll(size_bytes, batch)  # An empty segment would take the room of the next attempt.
+
+    def _fits_active_segment(self, size_bytes: int) -> bool:
+        active = self._segments[self.active_segment]
+        return active.used_bytes + size_bytes + self._reserve_size_bytes <= active.size_bytes
 
     def _needs_roll_for_copy(
-        self, stalled: _Logs, flushed: Mapping[Shard, Index], before_segment: int, peak_bytes_max: int
+        self, stalled: _Logs, flushed: Mapping[Shard, Index], before_segment: int
     ) -> bool:
         """Return True if a copy will fit once the active segment of a full WAL can be deleted too."""
         if not stalled or self._spare_size_bytes or before_segment != self.active_segment:
             return False
         if any(shard not in stalled for each in self._segments.values() for shard in each.pinned_by(flushed)):
             return False
-        return self._copy_fits(
-            stalled, flushed, before_segment + 1, peak_bytes_max - 2 * self._reserve_size_bytes
-        )
+        return self._copy_fits(stalled, flushed, before_segment + 1, 2 * self._reserve_size_bytes)
 
-    def _choose_copy(
-        self, stalled: _Logs, flushed: Mapping[Shard, Index], before_segment: int, peak_bytes_max: int
-    ) -> _Logs:
+    def _choose_copy(self, stalled: _Logs, flushed: Mapping[Shard, Index], before_segment: int) -> _Logs:
         """Return the logs to copy now: all of them, those that pin the oldest segment, or none."""
         oldest = {shard: stalled[shard] for shard in self.pinned_by if shard in stalled}
         if oldest and self.needs_truncation:
@@ -583,22 +598,22 @@ class Wal:
             gains = gain_bytes >= self._segment_size_bytes
             # A complete copy leaves one segment, which always gets a spare, however little it has freed.
             is_useful = gains or not self._spare_size_bytes
-            if is_useful and self._copy_fits(stalled, flushed, before_segment, peak_bytes_max):
+            if is_useful and self._copy_fits(stalled, flushed, before_segment):
                 return stalled
-            if gains and self._copy_fits(oldest, flushed, before_segment, peak_bytes_max):
+            if gains and self._copy_fits(oldest, flushed, before_segment):
                 return oldest
         # A copy of more than half a segment must free several times as much as it writes.
         cheap_bytes = min(max(self._segment_size_bytes, self.size_bytes // 2), self.room_bytes) // 2
+        if len(oldest) < len(stalled):  # Shards that take turns free only what none of them needs.
+            cheap_bytes = min(cheap_bytes, self.size_bytes - _copy_bytes(stalled))
         return oldest if _copy_bytes(oldest) <= min(cheap_bytes, _CHEAP_COPY_BYTES_MAX) else {}
 
     def _copy_fits(
-        self, logs: _Logs, flushed: Mapping[Shard, Index], before_segment: int, peak_bytes_max: int
+        self, logs: _Logs, flushed: Mapping[Shard, Index], before_segment: int, margin_bytes: int = 0
     ) -> bool:
         """Return True if the disk has room for the copy, and the copy takes none that a flush may need."""
         size_bytes = _copy_bytes(logs)
-        added_bytes = 0
-        if self._spare_size_bytes or size_bytes > self.preallocated_room_bytes:
-            added_bytes = size_bytes + self._reserve_size_bytes
+        added_bytes = 0 if self._fits_active_segment(size_bytes) else size_bytes + self._reserve_size_bytes
         kept_bytes = 0
         for segment in self._segments.values():
             is_pinned = any(shard not in logs for shard in segment.pinned_by(flushed))
@@ -607,7 +622,7 @@ class Wal:
         total_bytes = self._allocated_bytes()
         return (
             size_bytes <= frame.PAYLOAD_SIZE_BYTES_MAX
-            and total_bytes + added_bytes <= peak_bytes_max
+            and total_bytes + added_bytes + margin_bytes <= self.peak_bytes_max
             # The entries may commit before the next flush has freed the segments that stay.
             and kept_bytes + added_bytes <= max(total_bytes, self.pinned_allowance_bytes - size_bytes)
         )

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import random
+from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK, replay
-from kvnode.storage.records import EntryRecord, NodeRecord
+from kvnode.storage.disk import OutOfSpace
+from kvnode.storage.records import EntryRecord, NodeRecord, Record
 from kvnode.storage.wal import Wal
 from kvnode.types import Entry, Shard
 from tests.sim.disk import SimulatedDisk
@@ -23,6 +26,7 @@ class StalledWal:
         self.disk = SimulatedDisk(random.Random(1))
         self.wal = Wal(self.disk, SEGMENT_BYTES)
         list(self.wal.recover())
+        self.wal.peak_bytes_max = AMPLE_BYTES
         self.logs: dict[Shard, list[Entry]] = {}
 
     def append(self, shard: Shard, size_bytes: int) -> None:
@@ -41,9 +45,10 @@ class StalledWal:
 
     def flush(self, peak_bytes: int = AMPLE_BYTES) -> bool:
         """Do what follows a flush, and return the result of the rewrite."""
+        self.wal.peak_bytes_max = peak_bytes
         segment = self.wal.active_segment
         self.wal.truncate({}, segment)
-        return bool(self.wal.pinned_by) and self.wal.rewrite(self.logs, {}, segment, peak_bytes)
+        return bool(self.wal.pinned_by) and self.wal.rewrite(self.logs, {}, segment)
 
     @property
     def file_bytes(self) -> int:
@@ -115,7 +120,7 @@ def test_log_in_memory_that_differs_from_the_wal_does_not_change_it(change: str)
     else:
         stalled.wal.write([EntryRecord(0, 0, 0, SNAPSHOT_MARK, b"")])
         expected = [Entry(0, 0, SNAPSHOT_MARK, b"")]
-    assert stalled.wal.rewrite(stalled.logs, {}, 2, AMPLE_BYTES) == (change == "longer")
+    assert stalled.wal.rewrite(stalled.logs, {}, 2) == (change == "longer")
     assert stalled.recovered() == {0: expected}
 
 
@@ -128,7 +133,7 @@ def test_copy_waits_if_the_segments_that_stay_would_leave_no_room_for_its_flush(
     stalled.use_spare(0, 10_000)
     stalled.wal.pinned_allowance_bytes = stalled.file_bytes + stalled.entry_bytes + SEGMENT_BYTES
     stalled.wal.truncate({}, flush_began_in)
-    assert not stalled.wal.rewrite(stalled.logs, {}, flush_began_in, AMPLE_BYTES)
+    assert not stalled.wal.rewrite(stalled.logs, {}, flush_began_in)
     assert stalled.flush()
 
 
@@ -140,3 +145,58 @@ def test_full_wal_copies_more_than_the_limit_for_cheap_copies(monkeypatch: pytes
     while stalled.flush():
         pass
     assert stalled.wal.reserve_spare()
+
+
+def test_rewrites_of_many_stalled_shards_end_on_a_large_disk() -> None:
+    for seed in range(100):
+        rng = random.Random(seed)
+        stalled = StalledWal()
+        stalled.wal.allowance_bytes = AMPLE_BYTES
+        for shard in range(rng.randint(2, 12)):
+            stalled.append(shard, rng.randrange(SEGMENT_BYTES))
+            stalled.pad(rng.choice((0, 0, SEGMENT_BYTES)))
+        assert not all(stalled.flush() for _ in range(30)), seed
+
+
+def test_conflict_that_waits_for_space_does_not_keep_any_wal_full() -> None:
+    """A node record is ahead of the conflicting entry in the queue."""
+    for seed in range(200):
+        rng = random.Random(seed)
+        stalled = random_full_wal(rng)
+        with suppress(OutOfSpace):
+            while True:
+                stalled.pad(1000)
+        shard, log = rng.choice(list(stalled.logs.items()))
+        log[-1] = Entry(len(log), 2, 1, b"")
+        queue: list[Record] = [NodeRecord(20, bytes(1000)), EntryRecord(shard, len(log), 2, 1, b"")]
+        peak_bytes = stalled.disk.capacity_bytes = stalled.file_bytes + stalled.entry_bytes + SEGMENT_BYTES
+        stalled.wal.pinned_allowance_bytes = rng.randrange(peak_bytes)
+        for _ in range(10):
+            stalled.flush(peak_bytes)
+            with suppress(OutOfSpace):
+                while queue:
+                    stalled.wal.write(queue[:1])
+                    del queue[0]
+        assert stalled.wal.reserve_spare(), seed
+        assert stalled.recovered() == stalled.logs, seed
+
+
+@pytest.mark.parametrize("syncs", range(5))
+def test_crash_during_a_rewrite_leaves_room_for_the_next_attempt(syncs: int) -> None:
+    for seed in range(40):
+        stalled = random_full_wal(random.Random(seed))
+        peak_bytes = stalled.disk.capacity_bytes = stalled.file_bytes + stalled.entry_bytes + SEGMENT_BYTES
+        stalled.wal.pinned_allowance_bytes = AMPLE_BYTES
+        stalled.disk.on_sync = Mock(side_effect=[*[None] * syncs, InterruptedError])
+        with suppress(InterruptedError):
+            stalled.flush(peak_bytes)
+        stalled.disk.on_sync = None
+        stalled.disk.crash()
+        stalled.wal = Wal(stalled.disk, SEGMENT_BYTES)
+        stalled.wal.allowance_bytes = 0
+        list(stalled.wal.recover())
+        stalled.wal.write_at_start([NodeRecord(20, bytes(1000))])
+        for _ in range(8):
+            stalled.flush(peak_bytes)
+        assert stalled.wal.reserve_spare(), seed
+        assert stalled.recovered() == stalled.logs, seed
