@@ -322,6 +322,8 @@ class Flusher(Subsystem):
 
         A shard that is corrupt or has no majority would otherwise make the WAL grow by all other writes.
         """
+        directory_bytes = self._space.measured.capacity.directory_bytes
+        self._log.peak_bytes_max = directory_bytes - self._store.usage().file_bytes
         stalled = {shard: replica for shard, replica in self._replicas.items() if _is_stalled(replica)}
         is_pinned = any(shard in stalled for shard in self._log.pinned_by)
         if is_pinned:

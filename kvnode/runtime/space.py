@@ -185,7 +185,6 @@ class Space:
         self._log.allowance_bytes = measured.capacity.directory_bytes - store_bytes
         least_store_bytes = max(measured.usage.file_bytes, measured.used_bytes + reserve_bytes // 2)
         self._log.pinned_allowance_bytes = measured.capacity.directory_bytes - least_store_bytes
-        self._log.peak_bytes_max = measured.capacity.directory_bytes - measured.usage.file_bytes
         is_stuck = self._driver.out_of_space or now < self._stuck_until
         for replica in replicas:
             replica.raft.on_disk_full(

@@ -108,7 +108,7 @@ class Wal:
         self.pinned_allowance_bytes = 0
         """The larger limit for the records that a shard needs in order to stop preventing truncation."""
         self.peak_bytes_max = 0
-        """The still larger limit that applies until a rewrite has deleted the old copy."""
+        """The still larger limit for a rewrite, and for the conflicting entries that must precede it."""
         self._segment_size_bytes = frame.frame_size(segment_size_bytes - frame.HEADER_SIZE_BYTES - 1)
         self._reserve_size_bytes = max(_RESERVE_SIZE_BYTES_MIN, self._segment_size_bytes // 16)
         self._segments: dict[int, _Segment] = {}
@@ -126,7 +126,7 @@ class Wal:
         self._is_stuck = False
         """True if the last truncation left the WAL without a spare, and no rewrite has followed."""
         self._awaits_conflict = False
-        """True if the last `rewrite` found entries here that a new leader has replaced in memory."""
+        """True from when `rewrite` finds entries replaced in memory until they are replaced here too."""
         self.retention_bytes = 0
         """The space that retained segments may take."""
         self.needed_after: Mapping[Shard, Index] = {}
@@ -477,6 +477,7 @@ class Wal:
 
     def _supersede(self, shard: Shard, index: Index) -> None:
         """Unpin the shard's earlier entries from `index` on, because a later record replaces them."""
+        self._awaits_conflict = False
         for segment in self._segments.values():
             if segment.largest.get(shard, 0) >= index:
                 segment.largest[shard] = index - 1
@@ -516,6 +517,7 @@ class Wal:
                 self.trim_retained()
             removed += 1
         self.pinned_by = pinned_by
+        self._awaits_conflict = self._awaits_conflict and bool(pinned_by)
         if removed:
             self._forget_deleted()
         if removed and not self._spare_size_bytes:

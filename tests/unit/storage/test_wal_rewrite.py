@@ -170,13 +170,15 @@ def test_conflict_that_waits_for_space_does_not_keep_any_wal_full() -> None:
         log[-1] = Entry(len(log), 2, 1, b"")
         queue: list[Record] = [NodeRecord(20, bytes(1000)), EntryRecord(shard, len(log), 2, 1, b"")]
         peak_bytes = stalled.disk.capacity_bytes = stalled.file_bytes + stalled.entry_bytes + SEGMENT_BYTES
-        stalled.wal.pinned_allowance_bytes = rng.randrange(peak_bytes)
+        stalled.wal.pinned_allowance_bytes = rng.choice((0, rng.randrange(peak_bytes)))
         for _ in range(10):
             stalled.flush(peak_bytes)
             with suppress(OutOfSpace):
                 while queue:
                     stalled.wal.write(queue[:1])
                     del queue[0]
+                    while not queue and not stalled.wal.pinned_allowance_bytes:
+                        stalled.pad(1000)  # The next flush is slow.
         assert stalled.wal.reserve_spare(), seed
         assert stalled.recovered() == stalled.logs, seed
 
