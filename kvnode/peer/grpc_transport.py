@@ -61,9 +61,9 @@ def channel_options(heartbeat_timeout: Seconds) -> Sequence[tuple[str, Any]]:
     """Return the options of a channel to a peer.
 
     The failure detector suspects a peer at once if a connection attempt or a keepalive ping fails. Both
-    therefore wait longer than a heartbeat does.
+    therefore wait longer than the two heartbeats after which a new connection is replaced.
     """
-    timeout_ms = round(2_000 * heartbeat_timeout)
+    timeout_ms = round(2_250 * heartbeat_timeout)
     return (
         *_FIXED_OPTIONS,
         # This option is the timeout of a connection attempt. With TLS, an attempt takes three round trips and
@@ -246,6 +246,12 @@ class _Connection:
         """The callable of each RPC, by request type."""
         self.streams: dict[type, _Stream] = {}
         self.is_closing = False
+        self.has_timed_out = False
+
+    @property
+    def is_ready(self) -> bool:
+        """True if the connection is established."""
+        return self.channel.get_state() is grpc.ChannelConnectivity.READY
 
     @property
     def is_backing_off(self) -> bool:
@@ -327,7 +333,7 @@ class _Peer:
     """The control connection and the data connection to one peer.
 
     A connection can die silently, for example when a firewall drops its state, and TCP needs a minute or more
-    to notice. A stream that times out therefore causes its whole connection to be replaced.
+    to notice. A stream that times out therefore causes its whole established connection to be replaced.
     """
 
     def __init__(
@@ -378,7 +384,7 @@ class _Peer:
         self._reconnecting.cancel()
         for is_control in (True, False):
             old = self.control if is_control else self.data
-            if old.channel.get_state() is grpc.ChannelConnectivity.READY:
+            if old.is_ready:
                 self._reconnecting.start(self._replace_when_ready(is_control), f"reconnect to {self.name}")
             else:
                 self._replace(is_control, self._connect())
@@ -468,13 +474,25 @@ class GrpcTransport:
             return
         if connection.is_backing_off:
             callback = _flag_repeated(callback)
-        connection.stream(kind, partial(self._on_timeout, peer, connection, kind, timeout)).send(
-            request, timeout, callback
-        )
+        on_timeout = partial(self._on_timeout, peer, connection, kind, timeout, connection.is_ready)
+        connection.stream(kind, on_timeout).send(request, timeout, callback)
 
-    def _on_timeout(self, peer: _Peer, connection: _Connection, kind: type, timeout: Seconds) -> None:
+    def _on_timeout(
+        self, peer: _Peer, connection: _Connection, kind: type, timeout: Seconds, was_ready: bool
+    ) -> None:
+        """Fail the stream, and replace its connection unless the time was spent on connecting.
+
+        A handshake takes many iterations of both event loops. If every timeout restarted it, busy nodes would
+        stay disconnected for as long as their load lasts (invariant 15). If the other connection is down too,
+        the cause is probably the network, and frequent attempts notice sooner that it has healed.
+        """
+        was_connecting = not was_ready and not connection.streams[kind].was_open
+        other = peer.data if connection is peer.control else peer.control
+        is_kept = was_connecting and other.is_ready and (connection.is_ready or not connection.has_timed_out)
+        connection.has_timed_out = True
         connection.fail(kind, PeerUnreachable(f"{peer.name} did not respond within {timeout:.1f} s"))
-        peer.renew(connection)
+        if not is_kept:
+            peer.renew(connection)
 
     async def call(self, to: NodeName, request: Any, timeout: Seconds) -> Any:
         """Send a request, on its stream if it has one, and return the response."""

@@ -44,6 +44,14 @@ SPACE_RETRY_INTERVAL: Final[Seconds] = 0.25
 DEFERRED_WAKE_DELAY: Final[Seconds] = 0.001
 TIMER_RESOLUTION: Final[Seconds] = 0.001
 """The minimum delay when a timer is set again. uvloop fires shorter timers at once, which would spin."""
+YIELD_ITERATIONS: Final = 16
+YIELD_TIME_SHARE: Final = 0.5
+"""After a drain has used up its work budget, applying yields for this many iterations of the event loop, but
+at most for this share of that drain's duration.
+
+A heartbeat, a vote or a handshake takes many iterations. If each of them applied a part of a backlog, those
+exchanges would time out and cause elections (invariant 15).
+"""
 
 
 class Outbox(Protocol):
@@ -137,6 +145,8 @@ class Driver:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due: Seconds = 0.0
         self._is_apply_paused = False
+        self._yields_left = 0
+        self._yield_until: Seconds = 0.0
         self._stalled = False
         self._stalled_since = 0.0
         self._blocked: WalBatch | None = None
@@ -271,6 +281,9 @@ class Driver:
         self._dirty = {}
         earliest = math.inf
         work = 0
+        began = self.times.clock()
+        is_yielding = self._yields_left > 0 and began < self._yield_until
+        self._yields_left = self._yields_left - 1 if is_yielding else 0
         unfinished: list[Shard] = []
         for shard in dirty:
             replica = self.replicas.get(shard)
@@ -280,7 +293,8 @@ class Driver:
             events.now = self.times.clock()
             meter = replica.machine.meter
             work_before = meter.total
-            replica.may_apply = work < rules.APPLY_WORK_MAX and not self._is_apply_paused
+            replica.may_sequence = work < rules.APPLY_WORK_MAX and not is_yielding
+            replica.may_apply = replica.may_sequence and not self._is_apply_paused
             ready = replica.ready(now)
             work += meter.total - work_before
             if events.is_watched:
@@ -298,6 +312,10 @@ class Driver:
                 self.wake(shard)
         for shard in unfinished:  # The shards that have not had their turn go first in the next iteration.
             self.wake(shard)
+        if work >= rules.APPLY_WORK_MAX and not is_yielding:
+            ended = self.times.clock()
+            self._yields_left = YIELD_ITERATIONS
+            self._yield_until = ended + YIELD_TIME_SHARE * (ended - began)
         self._start_write()
         outbox.pump()
         if self._deadlines and (self._timer is None or earliest < self._timer_due):

@@ -78,7 +78,7 @@ class Ready:
         self.round_wanted = False
         """True if a heartbeat round should start now, because strong reads are waiting for one."""
         self.more = False
-        """True if committed entries remain to be applied, so the driver should call `ready` again soon."""
+        """True if work remains to be applied or sequenced, so the driver should call `ready` again soon."""
         self.settled: tuple[Settled, ...] = ()
         """The traced or superseded eventual writes that were applied.
 

@@ -166,6 +166,8 @@ class Replica:
         """The `Command.space_allowance` for an entry that is proposed now."""
         self.may_apply = True
         """False if `ready` must leave committed entries for a later call."""
+        self.may_sequence = True
+        """False if `ready` must leave pending eventual writes for a later call."""
         self.lookahead: Lookahead | None = None
         """None means that all rows are cached."""
 
@@ -602,11 +604,7 @@ class Replica:
         more = self._apply()
         if self._applied_term_start and self.applied >= raft.commit:
             self._all_applied = (raft.term, now)
-        while self.takes_proposals and (writes := self._sequencer.next(now, self.room)):
-            sequencing = SequenceCommand(writes=[write.to_message() for write in writes])
-            command = Command(hlc=self.clock(), sequence=sequencing, age_ms=self.lease_time_ms())
-            command.space_allowance = self.space_allowance
-            leader.propose(raft, [command.encode()])
+        more = self._sequence(now) or more
         if raft.out_reads:
             self._on_reads_released()
         releases = self.machine.transactions.releases
@@ -635,6 +633,23 @@ class Replica:
             ready.append_to = tuple(raft.append_wanted)
             raft.append_wanted.clear()
         return ready
+
+    def _sequence(self, now: Seconds) -> bool:
+        """Propose pending eventual writes. Return True if more may be due than this call had a budget for."""
+        meter = self.machine.meter
+        work_end = meter.total + (rules.APPLY_WORK_MAX if self.may_sequence else 0)
+        while self.takes_proposals:
+            if meter.total >= work_end and self.pending_writes.size:
+                return True
+            writes = self._sequencer.next(now, self.room)
+            if not writes:
+                break
+            meter.total += rules.WRITE_COST * len(writes)
+            sequencing = SequenceCommand(writes=[write.to_message() for write in writes])
+            command = Command(hlc=self.clock(), sequence=sequencing, age_ms=self.lease_time_ms())
+            command.space_allowance = self.space_allowance
+            leader.propose(self.raft, [command.encode()])
+        return False
 
     def _work_of(self, write: Write) -> int:
         """Return the work of applying an eventual write. An uncached old value counts as the largest one."""

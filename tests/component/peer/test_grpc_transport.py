@@ -8,6 +8,7 @@ import itertools
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import grpc.aio
@@ -322,3 +323,40 @@ async def test_watch_delivers_responses_in_order_and_reports_its_end(
         await stream.wait_closed()
         assert isinstance(received.get_nowait(), KvError)
         assert received.empty()
+
+
+@pytest.mark.parametrize(
+    ("is_data_ready", "ready_in", "timeouts"), [(False, None, 1), (True, None, 2), (True, 2, 3)]
+)
+async def test_slow_handshake_gets_more_time_while_the_other_connection_is_established(
+    pair: tuple[str, str], is_data_ready: bool, ready_in: int | None, timeouts: int
+) -> None:
+    """The control connection reports its handshake as complete during heartbeat number `ready_in`."""
+    async with running_peer(pair) as (remote, transport):
+        remote.peer.is_silent = True
+        peer = transport._peers["n2"]
+        if is_data_ready:
+            await peer.data.channel.channel_ready()
+        first = peer.control
+        first.channel = channel = Mock(wraps=first.channel)
+        channel.get_state.return_value = grpc.ChannelConnectivity.CONNECTING
+        for number in range(1, timeouts + 1):
+            assert peer.control is first
+            outcome: asyncio.Future[Any] = asyncio.Future()
+            transport.post("n2", HeartbeatRequest(), 0.05, outcome.set_result)
+            if number == ready_in:
+                channel.get_state.return_value = grpc.ChannelConnectivity.READY
+            assert "did not respond" in str(await outcome)
+        assert peer.control is not first
+
+
+async def test_first_stream_of_a_connection_replaces_it_after_one_timeout_if_it_has_worked(
+    pair: tuple[str, str],
+) -> None:
+    async with running_peer(pair) as (_, transport):
+        peer = transport._peers["n2"]
+        first = peer.control
+        await peer.data.channel.channel_ready()
+        await transport.call("n2", HeartbeatRequest(), 60)
+        first.streams[HeartbeatRequest]._on_timeout()
+        assert peer.control is not first

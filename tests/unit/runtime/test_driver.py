@@ -10,11 +10,13 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import election_pb2
+from kvnode import rules
 from kvnode.codec.messages import ShardAppendResult
 from kvnode.invariant import InvariantViolated
 from kvnode.protocol.raft.messages import OutgoingRequest, OutgoingResponse
 from kvnode.protocol.raft.role import Role
 from kvnode.runtime.disk_stall import DiskStallCheck
+from kvnode.runtime.driver import YIELD_ITERATIONS
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK
 from kvnode.shard.budget import WorkMeter
 from kvnode.shard.event_buffer import EventBuffer
@@ -387,3 +389,30 @@ async def test_write_failure_after_stop_is_ignored(harness: Harness) -> None:
 async def test_ready_with_more_work_is_drained_again(harness: Harness) -> None:
     await harness.turn(ready(more=True), ready(1))
     assert len(harness.worker.writes) == 1
+
+
+@pytest.mark.parametrize(("iteration_s", "yields"), [(0.001, YIELD_ITERATIONS), (0.02, 2), (0.1, 0)])
+async def test_backlog_leaves_short_iterations_to_other_work_but_is_not_starved(
+    iteration_s: float, yields: int
+) -> None:
+    """Each step of the backlog takes 0.1 s, and the other work of each iteration takes `iteration_s`."""
+    harness = Harness()
+    replica: Any = harness.replica
+    clock = 0.0
+    turns: list[bool] = []
+
+    def apply(now: float) -> Ready:
+        nonlocal clock
+        turns.append(replica.may_apply)
+        if replica.may_apply:
+            replica.meter.total += rules.APPLY_WORK_MAX
+            clock += 0.1
+        return ready(more=sum(turns) < 3)
+
+    replica.ready = apply
+    harness.driver.times.clock = lambda: clock
+    harness.driver.wake(0)
+    for _ in range(100):
+        await asyncio.sleep(0)
+        clock += iteration_s
+    assert turns == [True, *[False] * yields] * 2 + [True]

@@ -114,3 +114,26 @@ async def test_client_tries_another_node_for_a_full_key_and_keeps_serving_other_
     async with asyncio.timeout(1):
         await kv.put("other", "v", consistency="eventual")
     assert sum(isinstance(error, Overloaded) for error in await rejected) > 100
+
+
+@on_simulated_cluster(nodes=1, shards=8)
+async def test_shards_take_turns_in_sequencing_their_backlogs(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = cluster.node("n1")
+    replicas = node.replicas.values()
+    batch = kv_pb2.BatchRequest()
+    for key in spread(b"k", 8, 8) * 100:
+        batch.operations.add(increment={"key": key, "consistency": EVENTUAL})
+    for replica in replicas:
+        replica._sequencer.stop()
+    await cluster.stub("n1").Batch(batch, timeout=5)
+    monkeypatch.setattr(rules, "APPLY_WORK_MAX", 100)
+    for replica in replicas:
+        replica._sequencer.start()
+        replica._sequencer.due = 0.0
+        node.storage.driver.wake(replica.shard)
+    before = sum(replica.raft.log.last_index for replica in replicas)
+    await asyncio.sleep(0)
+    assert 0 < sum(replica.raft.log.last_index for replica in replicas) - before <= 50
+    await cluster.until(lambda: not any(replica.pending_writes.size for replica in replicas))
