@@ -293,6 +293,7 @@ class Flusher(Subsystem):
                     table.thaw(flushed=False)
                 self._on_full(failure)
                 if self._flushed_before_segment:
+                    self._set_log_peak()
                     # A crash may have left the old copy of rewritten entries in the space that is missing.
                     await self._log_worker.submit(
                         self._log.truncate, self._flushed, self._flushed_before_segment
@@ -317,13 +318,17 @@ class Flusher(Subsystem):
         self._committed_bytes = self._committed_bytes * RATE_MEMORY + size_bytes
         self._committing = self._committing * RATE_MEMORY + self._driver.loop.time() - began
 
+    def _set_log_peak(self) -> None:
+        """Tell the WAL what the store's file leaves free. The last tick has not seen this flush."""
+        directory_bytes = self._space.measured.capacity.directory_bytes
+        self._log.peak_bytes_max = directory_bytes - self._store.usage().file_bytes
+
     async def _unpin_log(self) -> None:
         """Offer the WAL the entries of the stalled shards, which it may rewrite (invariant 31).
 
         A shard that is corrupt or has no majority would otherwise make the WAL grow by all other writes.
         """
-        directory_bytes = self._space.measured.capacity.directory_bytes
-        self._log.peak_bytes_max = directory_bytes - self._store.usage().file_bytes
+        self._set_log_peak()
         stalled = {shard: replica for shard, replica in self._replicas.items() if _is_stalled(replica)}
         is_pinned = any(shard in stalled for shard in self._log.pinned_by)
         if is_pinned:
