@@ -59,7 +59,7 @@ _RESERVE_SIZE_BYTES_MIN: Final = 2048
 _ENTRY_OVERHEAD_BYTES: Final = 32
 """An upper bound on the size of an entry's record without its data."""
 _CHEAP_COPY_BYTES_MAX: Final = 256 * 1024 * 1024
-"""A larger copy delays other writes for so long that only a WAL that is running out of room makes it."""
+"""A copy blocks all other writes. Above this size in bytes, only a WAL that is nearly full makes one."""
 
 _Logs = dict[Shard, Sequence[Entry]]
 
