@@ -131,6 +131,8 @@ As many rejections may be unsent. See `api.grpcio_limits`.
 
 ACKS_MAX: Final = 7
 """The highest `acks` of an eventual write, which is also the highest replication factor."""
+MEMBER_NAME_SIZE_MAX: Final = 80
+"""The length of a node's name together with the number of its data directory."""
 SESSION_TOKEN_SIZE_BYTES_MAX: Final = 64 * 1024
 
 PROPOSALS_PER_SHARD_MAX = 4_096
@@ -156,7 +158,13 @@ are not rejected, because the leader needs them in order to reduce that peer's b
 PENDING_EVENTUAL_SIZE_BYTES_MAX = 64 * 1024 * 1024
 """The same limit for the size of those writes, which stay in memory."""
 PENDING_EVENTUAL_PER_KEY_MAX = 4_096
-"""The pending writes of a key above which a node accepts no more. A read combines them all in one step."""
+"""The pending writes of a key above which a node accepts no more. A read combines them all in one step.
+
+Puts and deletes stay below it, because they are coalesced. Increments are not.
+"""
+PENDING_OVERWRITTEN_MAX = 256
+PENDING_OVERWRITTEN_SIZE_BYTES_MAX = 256 * 1024
+"""The pending writes of a replica that later ones overwrite. Beyond either limit, they are coalesced."""
 PENDING_LISTED_PER_UNIT: Final = 4
 """The pending eventual writes that a request lists for one unit of work."""
 DEADLINE_S_MAX: Final = 3_600.0

@@ -19,6 +19,10 @@ CLOCK_SKEW_MS_MAX: Final = 500
 """A timestamp that is further ahead of the leader's clock is clamped to the leader's time plus this."""
 SUPERSEDED_WRITES_PER_SHARD_MAX = 1_024
 """The number of recent superseded eventual writes for which clients can still query the reason."""
+SEEN_NODES_MAX: Final = 16
+"""The nodes whose latest writes an eventual write or a version names. A shard has fewer replicas."""
+ARCHIVED_KEY_SIZE_BYTES_MAX: Final = 64
+"""An archived tombstone stores a digest in place of the rest of a longer key."""
 SEQUENCE_NUMBER_REACHABLE_MAX: Final = (1 << 56) - 1
 """No cluster reaches a higher number, so a key with a higher one was named by the user.
 

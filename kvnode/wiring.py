@@ -84,6 +84,7 @@ from kvnode.runtime.prefetch import Prefetcher
 from kvnode.runtime.shard_gc import ShardGc
 from kvnode.runtime.space import Space
 from kvnode.runtime.sweeper import Sweeper
+from kvnode.runtime.tombstone_retention import TombstoneRetention
 from kvnode.runtime.wal_replay import PEERS_RECORD, Identity, Recovered, replay
 from kvnode.runtime.work_queue import WorkQueue
 from kvnode.storage import data_format
@@ -174,6 +175,7 @@ class Storage:
     prefetcher: Prefetcher
     sweeper: Sweeper
     compaction: Compaction
+    tombstone_retention: TombstoneRetention
     shard_gc: ShardGc
     clock_bound: ClockBoundWriter
     status: NodeStatus
@@ -243,6 +245,7 @@ def build_storage(
     sweeper = Sweeper(
         driver, env.disk, env.store, env.store_worker, space, flusher, _pacer(core, SNAPSHOT_SHARE)
     )
+    retention = TombstoneRetention(config.eventual, driver.replicas, core.detector, space)
     return Storage(
         driver=driver,
         event_log=event_log,
@@ -261,7 +264,8 @@ def build_storage(
         prefetcher=prefetcher,
         sweeper=sweeper,
         compaction=Compaction(driver, env.disk, env.store, env.store_worker, space, flusher, sweeper, pacer),
-        shard_gc=ShardGc(driver, core.detector, space, prefetcher, env.store.corrupt_shards),
+        tombstone_retention=retention,
+        shard_gc=ShardGc(driver, retention, space, prefetcher, env.store.corrupt_shards),
         clock_bound=ClockBoundWriter(core.clock, driver, event_log),
         status=NodeStatus(
             replica_set.serving,

@@ -54,6 +54,7 @@ ROOTS: tuple[Any, ...] = (
     replication_pb2.PreparedTransaction,
     replication_pb2.ReadIndexRequest,
     replication_pb2.ReadIndexResponse,
+    replication_pb2.WriteOrder,
     two_phase_commit_pb2.CollectRequest,
     two_phase_commit_pb2.CollectResponse,
     two_phase_commit_pb2.DecideRequest,

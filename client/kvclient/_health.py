@@ -18,6 +18,9 @@ SMOOTHING: Final = 0.2
 """The weight of a new sample in the exponentially weighted moving average of the latency."""
 EXPLORATION: Final = 1 / 64
 """The share of choices that are random, so that the client notices when a slow node becomes fast again."""
+NEAR_FACTOR: Final = 1.5
+NEAR_S: Final = 0.0005
+"""A node counts as equally near if its latency is at most that factor and this margin above the lowest."""
 AVOID_S_MIN: Final = 0.1
 AVOID_S_MAX: Final = 2.0
 UNREACHABLE_S: Final = 5.0
@@ -148,14 +151,30 @@ class Health:
         if node not in self._nodes:
             self.of(node).is_usable = False
 
-    def nearest(self, nodes: Sequence[str], now: float, avoid: str | None = None) -> str | None:
-        """Return the usable node with the lowest latency other than `avoid`, or occasionally a random one."""
+    def nearest(
+        self,
+        nodes: Sequence[str],
+        now: float,
+        avoid: str | None = None,
+        preferred: str | None = None,
+        explores: bool = True,
+    ) -> str | None:
+        """Return the usable node with the lowest latency other than `avoid`, or `preferred` if it is as near.
+
+        If `explores` is set, the result is occasionally a random node.
+        """
         usable = [node for node in nodes if node != avoid and self.is_usable(node, now)]
         if len(usable) < 2:
             return usable[0] if usable else None
-        if self._rng.random() < EXPLORATION:
+        if explores and self._rng.random() < EXPLORATION:
             return self._rng.choice(usable)
-        return min(usable, key=lambda node: self.of(node).latency_s)
+        if preferred is None or preferred not in usable:
+            return min(usable, key=lambda node: self.of(node).latency_s)
+        # Only a call that measures the latency gains anything from trying an unmeasured node.
+        known = [node for node in usable if explores or self.of(node).latency_s]
+        best = min(known, key=lambda node: self.of(node).latency_s, default=preferred)
+        is_as_near = self.of(preferred).latency_s <= NEAR_FACTOR * self.of(best).latency_s + NEAR_S
+        return preferred if is_as_near else best
 
     def next_to_probe(self, nodes: Sequence[str], avoid: str | None = None) -> str:
         """Return the node that is due for a probe first. Return `avoid` only if there is no other."""

@@ -115,18 +115,20 @@ class Router:
         In order of preference:
 
         1. For a strong operation, the leader if it is known and usable.
-        2. The nearest usable replica, which forwards the operation if necessary.
+        2. The nearest usable replica, which forwards the operation if necessary. The leader is preferred
+           if it is as near, because it has seen every acknowledged strong write.
         3. The nearest usable node.
         4. The failed node that is due for a probe first.
         """
         shard_map = self.map
         if shard_map is not None and call.anchor is not None and shard_map.leaders:
             shard = shard_of(call.anchor, shard_map.shards)
-            if call.strong:
-                leader = shard_map.leaders[shard]
-                if leader is not None and leader != avoid and self.health.is_usable(leader, now):
-                    return leader
-            replica = self.health.nearest(shard_map.replicas[shard], now, avoid)
+            leader = shard_map.leaders[shard]
+            if call.strong and leader is not None and leader != avoid and self.health.is_usable(leader, now):
+                return leader
+            replica = self.health.nearest(
+                shard_map.replicas[shard], now, avoid, leader, explores=not call.method.is_write
+            )
             if replica is not None:
                 return replica
         return self.nearest(now, avoid)

@@ -1,38 +1,169 @@
-"""Maintains a session's token, which covers everything that the session has written and read.
+"""Tracks what a session or a whole client has written and read, as one position for each shard.
 
-Tokens are opaque, except that the concatenation of two tokens is their union. A server merges the request's
-token into the response's, which therefore replaces it. Only concurrent operations leave several parts.
-
-Invariant: the next request's token covers everything that any response of this session has covered.
+Invariants:
+- A position covers everything that any response has covered in its shard.
+- Its size depends on the nodes that hold pending writes, and not on the number of operations.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import base64
+from collections.abc import Sequence
+from typing import Any, Final
+
+from google.protobuf.message import DecodeError
+
+from kvapi.v1 import kv_pb2
+from kvclient._requests import token_bytes
+from kvclient.errors import SessionInvalid
+
+SEEN_NODES_MAX: Final = 16
+"""The number of origins that a server accepts in `PutRequest.seen`."""
+_parse: Final = kv_pb2.SessionToken.FromString
+
+Positions = dict[int, kv_pb2.SessionPosition]
+"""Positions by shard. A position is never modified once it is in such a dictionary."""
+
+
+def served_by(response: Any) -> Sequence[kv_pb2.Served]:
+    """Return a response's metadata of each shard that it has touched."""
+    served = getattr(response, "served", ())
+    return (served,) if isinstance(served, kv_pb2.Served) else served
+
+
+def text_of(token: bytes) -> str:
+    """Return a token as unpadded base64url (RFC 4648, section 5), which a cookie need not quote."""
+    return base64.urlsafe_b64encode(token).rstrip(b"=").decode()
+
+
+def positions_of(token: bytes | str | None) -> list[kv_pb2.SessionPosition]:
+    """Parse a token or its text form. Raise `SessionInvalid` if it is malformed."""
+    data = token if isinstance(token, str) else token_bytes("token", b"" if token is None else token)
+    try:
+        if isinstance(data, str):
+            data = base64.b64decode(data + "=" * (-len(data) % 4), b"-_", validate=True)
+        return list(_parse(data).positions)
+    except (ValueError, DecodeError):
+        raise SessionInvalid("the session token is malformed or truncated") from None
+
+
+def _position_in(served: kv_pb2.Served) -> kv_pb2.SessionPosition | None:
+    """Return the position that a response has advanced. A token's other positions repeat the request's."""
+    shard = served.shard
+    for position in _parse(served.session).positions[::-1]:
+        if position.shard == shard:
+            return position
+    return None
+
+
+def _origins_of(position: kv_pb2.SessionPosition) -> dict[tuple[str, int], int]:
+    return {(origin.node, origin.incarnation): origin.sequence for origin in position.origins}
 
 
 class SessionToken:
-    """The parts of a session's token. Not thread-safe."""
+    """The token of one session. Not thread-safe."""
 
-    __slots__ = ("_parts",)
+    __slots__ = ("positions",)
 
-    def __init__(self, token: bytes = b"") -> None:
-        self._parts: dict[bytes, None] = {token: None} if token else {}
+    def __init__(self, positions: Sequence[kv_pb2.SessionPosition] = ()) -> None:
+        self.positions: Positions = {}
+        """The current positions. The dictionary is replaced and never modified."""
+        for position in positions:
+            self._merge(position, None)
 
     def current(self) -> bytes:
         """Return the token for the next request."""
-        return b"".join(self._parts)
+        return kv_pb2.SessionToken(positions=self.positions.values()).SerializeToString()
 
-    def parts(self) -> tuple[bytes, ...]:
-        """Return the parts that `current` concatenates, to be passed to `on_response` later."""
-        return tuple(self._parts)
+    def on_response(self, sent: Positions, served: Sequence[kv_pb2.Served]) -> None:
+        """Add the response to a request that has carried the positions `sent`."""
+        self.positions = dict(self.positions)
+        for each in served:
+            if (position := _position_in(each)) is not None:
+                # With several shards, a server may answer each without regard to the request's token.
+                self._merge(position, sent.get(position.shard) if len(served) == 1 else None)
 
-    def on_response(self, sent: tuple[bytes, ...], received: Iterable[bytes]) -> None:
-        """Replace the parts that a request carried by its response's tokens, unless those are all empty."""
-        arrived = [token for token in received if token]
-        if not arrived:
+    def _merge(self, new: kv_pb2.SessionPosition, covered: kv_pb2.SessionPosition | None) -> None:
+        """Add a position. Its revision stands for the writes of `covered` that it does not name."""
+        old = self.positions.get(new.shard)
+        if old is None or old is covered:
+            self.positions[new.shard] = new
             return
-        for part in sent:
-            self._parts.pop(part, None)
-        for token in arrived:
-            self._parts[token] = None
+        if old.generation and new.generation and old.generation != new.generation:
+            raise SessionInvalid("the session token combines tokens of different clusters")
+        settled = {} if covered is None else _origins_of(covered)
+        origins = _origins_of(new)
+        for origin, sequence in _origins_of(old).items():
+            if sequence > max(origins.get(origin, 0), settled.get(origin, 0)):
+                origins[origin] = sequence
+        merged = kv_pb2.SessionPosition(
+            shard=new.shard,
+            revision=max(old.revision, new.revision),
+            hlc=max(old.hlc, new.hlc),
+            history=old.history or new.history,
+            generation=old.generation or new.generation,
+        )
+        for (node, incarnation), sequence in origins.items():
+            merged.origins.add(node=node, incarnation=incarnation, sequence=sequence)
+        self.positions[new.shard] = merged
+
+
+class _ShardSeen:
+    __slots__ = ("generation", "hlc", "latest", "revision", "token")
+
+    def __init__(self, generation: int) -> None:
+        self.generation = generation
+        self.revision = 0
+        self.hlc = 0
+        self.latest: dict[str, tuple[int, int]] = {}
+        """The incarnation and sequence number of each node's latest write, the most recently seen last."""
+        self.token = b""
+        """The token that was added last. Concurrent responses often repeat it."""
+
+
+class ClientSeen:
+    """All that one client has written and read. Its eventual writes are ordered after that (invariant 11).
+
+    Unlike a session, it makes no read wait, and starts again by itself when the cluster is restored.
+
+    Args:
+        mutex: Guards the state against other threads.
+        inherited: The object of the parent process, whose mutex a forked child cannot use.
+    """
+
+    def __init__(self, mutex: Any, inherited: ClientSeen | None = None) -> None:
+        self._mutex = mutex
+        self._shards: dict[int, _ShardSeen] = {} if inherited is None else inherited._shards
+
+    def on_served(self, served: kv_pb2.Served) -> None:
+        """Add what a response has shown of one shard."""
+        shard = served.shard
+        token = served.session
+        seen = self._shards.get(shard)
+        if (seen is not None and seen.token == token) or (position := _position_in(served)) is None:
+            return
+        with self._mutex:
+            seen = self._shards.get(shard)
+            if seen is None or seen.generation != position.generation:
+                seen = self._shards[shard] = _ShardSeen(position.generation)
+            seen.revision = max(seen.revision, position.revision, position.voted)
+            seen.hlc = max(seen.hlc, position.hlc)
+            if origins := position.origins:
+                for origin in origins:
+                    known = seen.latest.pop(origin.node, (0, 0))
+                    seen.latest[origin.node] = max(known, (origin.incarnation, origin.sequence))
+                while len(seen.latest) > SEEN_NODES_MAX:
+                    del seen.latest[next(iter(seen.latest))]
+            seen.token = token
+
+    def fill(self, position: kv_pb2.SessionPosition, shard: int) -> None:
+        """Set the empty field `seen` of an eventual write to the shard."""
+        with self._mutex:
+            seen = self._shards.get(shard)
+            if seen is not None:
+                position.shard = shard
+                position.generation = seen.generation
+                position.revision = seen.revision
+                position.hlc = seen.hlc
+                for node, (incarnation, sequence) in seen.latest.items():
+                    position.origins.add(node=node, incarnation=incarnation, sequence=sequence)

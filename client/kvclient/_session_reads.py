@@ -11,10 +11,9 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from google.protobuf.message import DecodeError
-
 from kvapi.v1 import kv_pb2
 from kvclient._requests import DELETE, GET, GET_RESERVED, INCREMENT, POP, PUT, RANGE, TXN, TXN_READ_ONLY, Call
+from kvclient._session import positions_of
 
 READS_MAX = 1_024
 """Beyond this number, the oldest reads count as reads of all keys. Some watches then start too early."""
@@ -64,18 +63,20 @@ class SessionReads:
     """The reads of one session, the latest last. Not thread-safe.
 
     Args:
-        token: The token from which the session continues. It names no keys, so it counts as a read of all
+        start: The token from which the session continues. It names no keys, so it counts as a read of all
             keys.
     """
 
-    def __init__(self, token: bytes) -> None:
+    def __init__(self, start: list[kv_pb2.SessionPosition]) -> None:
         self._reads: dict[tuple[Span, bytes], _Read] = {}
         """The reads by span and by the token of their next page, which is empty for a finished read."""
         self._floor: Positions = {}
-        for position in _positions_of(token):
+        for position in start:
             # A watch's token may lie inside a log entry. Only the previous entry has been seen completely.
             _lower(self._floor, {position.shard: max(0, position.revision - bool(position.ordinal))})
-        self._newest = dict(self._floor)
+        self._newest: Positions = {}
+        for position in start:
+            self._note_newest({position.shard: position.revision})
 
     def record(self, call: Call, response: Any) -> None:
         """Remember an operation that has succeeded."""
@@ -105,7 +106,7 @@ class SessionReads:
                     break  # This read has replaced all earlier knowledge of the watched keys.
         else:
             _lower(starts, self._floor)
-        positions = _positions_of(token)
+        positions = positions_of(token)
         for position in positions:
             if starts.get(position.shard, position.revision) < position.revision:
                 position.revision = starts[position.shard]
@@ -170,10 +171,3 @@ def _lower(positions: Positions, others: Positions) -> Positions:
     for shard, index in others.items():
         positions[shard] = min(index, positions.get(shard, index))
     return positions
-
-
-def _positions_of(token: bytes) -> list[kv_pb2.SessionPosition]:
-    try:
-        return list(kv_pb2.SessionToken.FromString(token).positions)
-    except DecodeError:
-        return []  # The server rejects such a token with a proper error.

@@ -216,7 +216,10 @@ class RequestIdExpired(KvError):
 
 
 class SessionInvalid(KvError):
-    """The session or resume token is from another cluster, or from before a restore. Nothing was done."""
+    """The session or resume token cannot be used any more. Nothing was done.
+
+    It is malformed, is from another cluster or from before a restore, or names a write whose disk was lost.
+    """
 
     default_code = grpc.StatusCode.FAILED_PRECONDITION
     default_reason = "SESSION_LOST"

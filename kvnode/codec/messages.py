@@ -2150,6 +2150,160 @@ class NewLease(protobuf.Message):
         return decoded
 
 
+class OriginPosition(protobuf.Message):
+    """The message `kvapi.v1.OriginPosition`."""
+
+    __slots__ = ("incarnation", "node", "sequence")
+
+    def __init__(self, *, node: str = "", incarnation: int = 0, sequence: int = 0) -> None:
+        self.node = node
+        self.incarnation = incarnation
+        self.sequence = sequence
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.node:
+            protobuf.write_text(out, 1, self.node)
+        if self.incarnation:
+            protobuf.write_uint64(out, 2, self.incarnation)
+        if self.sequence:
+            protobuf.write_uint64(out, 3, self.sequence)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> OriginPosition:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return OriginPosition.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.OriginPosition, data, parts_max)
+        return OriginPosition.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> OriginPosition:
+        """Read the message that extends to the offset `end`."""
+        decoded = OriginPosition()
+        while reader.at < end:
+            tag = reader.tag()
+            if tag == 10:
+                decoded.node = reader.text()
+            elif tag == 16:
+                decoded.incarnation = reader.uint64()
+            elif tag == 24:
+                decoded.sequence = reader.uint64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class SessionPosition(protobuf.Message):
+    """The message `kvapi.v1.SessionPosition`."""
+
+    __slots__ = (
+        "generation",
+        "history",
+        "hlc",
+        "ordinal",
+        "origins",
+        "revision",
+        "shard",
+        "synced",
+        "voted",
+        "voted_ordinal",
+    )
+    ORIGINS_FIELD: Final = 3
+
+    def __init__(
+        self,
+        *,
+        shard: int = 0,
+        revision: int = 0,
+        origins: list[OriginPosition] | None = None,
+        hlc: int = 0,
+        history: int = 0,
+        ordinal: int = 0,
+        synced: int | None = None,
+        generation: int = 0,
+        voted: int = 0,
+        voted_ordinal: int = 0,
+    ) -> None:
+        self.shard = shard
+        self.revision = revision
+        self.origins: list[OriginPosition] = [] if origins is None else origins
+        self.hlc = hlc
+        self.history = history
+        self.ordinal = ordinal
+        self.synced = synced
+        self.generation = generation
+        self.voted = voted
+        self.voted_ordinal = voted_ordinal
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.shard:
+            protobuf.write_uint32(out, 1, self.shard)
+        if self.revision:
+            protobuf.write_uint64(out, 2, self.revision)
+        for origins_item in self.origins:
+            protobuf.write_blob(out, 3, origins_item.encode())
+        if self.hlc:
+            protobuf.write_fixed64(out, 4, self.hlc)
+        if self.history:
+            protobuf.write_fixed64(out, 5, self.history)
+        if self.ordinal:
+            protobuf.write_uint32(out, 6, self.ordinal)
+        if self.synced is not None:
+            protobuf.write_uint64(out, 7, self.synced)
+        if self.generation:
+            protobuf.write_uint32(out, 8, self.generation)
+        if self.voted:
+            protobuf.write_uint64(out, 9, self.voted)
+        if self.voted_ordinal:
+            protobuf.write_uint32(out, 10, self.voted_ordinal)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> SessionPosition:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return SessionPosition.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.SessionPosition, data, parts_max)
+        return SessionPosition.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> SessionPosition:
+        """Read the message that extends to the offset `end`."""
+        decoded = SessionPosition()
+        while reader.at < end:
+            tag = reader.tag()
+            if tag == 8:
+                decoded.shard = reader.uint32()
+            elif tag == 16:
+                decoded.revision = reader.uint64()
+            elif tag == 26:
+                decoded.origins.append(OriginPosition.read(reader, reader.enter()))
+            elif tag == 33:
+                decoded.hlc = reader.fixed64()
+            elif tag == 41:
+                decoded.history = reader.fixed64()
+            elif tag == 48:
+                decoded.ordinal = reader.uint32()
+            elif tag == 56:
+                decoded.synced = reader.uint64()
+            elif tag == 64:
+                decoded.generation = reader.uint32()
+            elif tag == 72:
+                decoded.voted = reader.uint64()
+            elif tag == 80:
+                decoded.voted_ordinal = reader.uint32()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
 class PutRequest(protobuf.Message):
     """The message `kvapi.v1.PutRequest`."""
 
@@ -2165,6 +2319,7 @@ class PutRequest(protobuf.Message):
         "lease",
         "new_lease",
         "request",
+        "seen",
         "sequential",
         "session",
         "text",
@@ -2174,6 +2329,7 @@ class PutRequest(protobuf.Message):
     )
     REQUEST_FIELD: Final = 10
     NEW_LEASE_FIELD: Final = 17
+    SEEN_FIELD: Final = 18
 
     def __init__(
         self,
@@ -2195,6 +2351,7 @@ class PutRequest(protobuf.Message):
         keep_value: bool = False,
         extend_only: bool = False,
         new_lease: NewLease | None = None,
+        seen: SessionPosition | None = None,
     ) -> None:
         self.key = key
         self.value = value
@@ -2213,6 +2370,7 @@ class PutRequest(protobuf.Message):
         self.keep_value = keep_value
         self.extend_only = extend_only
         self.new_lease = new_lease
+        self.seen = seen
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -2250,6 +2408,8 @@ class PutRequest(protobuf.Message):
             protobuf.write_boolean(out, 16, self.extend_only)
         if self.new_lease is not None:
             protobuf.write_blob(out, 17, self.new_lease.encode())
+        if self.seen is not None:
+            protobuf.write_blob(out, 18, self.seen.encode())
         return out.getvalue()
 
     @staticmethod
@@ -2301,6 +2461,8 @@ class PutRequest(protobuf.Message):
                 decoded.extend_only = reader.boolean()
             elif tag == 138 and decoded.new_lease is None:
                 decoded.new_lease = NewLease.read(reader, reader.enter())
+            elif tag == 146 and decoded.seen is None:
+                decoded.seen = SessionPosition.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -2461,10 +2623,12 @@ class DeleteRequest(protobuf.Message):
         "key_text",
         "previous",
         "request",
+        "seen",
         "session",
         "text",
     )
     REQUEST_FIELD: Final = 8
+    SEEN_FIELD: Final = 10
 
     def __init__(
         self,
@@ -2478,6 +2642,7 @@ class DeleteRequest(protobuf.Message):
         session: bytes = b"",
         request: RequestId | None = None,
         previous: bool = False,
+        seen: SessionPosition | None = None,
     ) -> None:
         self.key = key
         self.consistency = consistency
@@ -2488,6 +2653,7 @@ class DeleteRequest(protobuf.Message):
         self.session = session
         self.request = request
         self.previous = previous
+        self.seen = seen
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -2509,6 +2675,8 @@ class DeleteRequest(protobuf.Message):
             protobuf.write_blob(out, 8, self.request.encode())
         if self.previous:
             protobuf.write_boolean(out, 9, self.previous)
+        if self.seen is not None:
+            protobuf.write_blob(out, 10, self.seen.encode())
         return out.getvalue()
 
     @staticmethod
@@ -2544,6 +2712,8 @@ class DeleteRequest(protobuf.Message):
                 decoded.request = RequestId.read(reader, reader.enter())
             elif tag == 72:
                 decoded.previous = reader.boolean()
+            elif tag == 82 and decoded.seen is None:
+                decoded.seen = SessionPosition.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -2711,10 +2881,12 @@ class IncrementRequest(protobuf.Message):
         "max",
         "min",
         "request",
+        "seen",
         "session",
         "ttl_ms",
     )
     REQUEST_FIELD: Final = 9
+    SEEN_FIELD: Final = 12
 
     def __init__(
         self,
@@ -2730,6 +2902,7 @@ class IncrementRequest(protobuf.Message):
         request: RequestId | None = None,
         ttl_ms: int = 0,
         keep_ttl: bool | None = None,
+        seen: SessionPosition | None = None,
     ) -> None:
         self.key = key
         self.key_text = key_text
@@ -2742,6 +2915,7 @@ class IncrementRequest(protobuf.Message):
         self.request = request
         self.ttl_ms = ttl_ms
         self.keep_ttl = keep_ttl
+        self.seen = seen
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -2767,6 +2941,8 @@ class IncrementRequest(protobuf.Message):
             protobuf.write_uint64(out, 10, self.ttl_ms)
         if self.keep_ttl is not None:
             protobuf.write_boolean(out, 11, self.keep_ttl)
+        if self.seen is not None:
+            protobuf.write_blob(out, 12, self.seen.encode())
         return out.getvalue()
 
     @staticmethod
@@ -2806,6 +2982,8 @@ class IncrementRequest(protobuf.Message):
                 decoded.ttl_ms = reader.uint64()
             elif tag == 88:
                 decoded.keep_ttl = reader.boolean()
+            elif tag == 98 and decoded.seen is None:
+                decoded.seen = SessionPosition.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -3891,160 +4069,6 @@ class DeletePrefixResponse(protobuf.Message):
                 decoded.next_page_token = reader.blob()
             elif tag == 122 and decoded.served is None:
                 decoded.served = Served.read(reader, reader.enter())
-            else:
-                raise UnusualEncoding
-        reader.leave(end)
-        return decoded
-
-
-class OriginPosition(protobuf.Message):
-    """The message `kvapi.v1.OriginPosition`."""
-
-    __slots__ = ("incarnation", "node", "sequence")
-
-    def __init__(self, *, node: str = "", incarnation: int = 0, sequence: int = 0) -> None:
-        self.node = node
-        self.incarnation = incarnation
-        self.sequence = sequence
-
-    def encode(self) -> bytes:
-        out = BytesWriter()
-        if self.node:
-            protobuf.write_text(out, 1, self.node)
-        if self.incarnation:
-            protobuf.write_uint64(out, 2, self.incarnation)
-        if self.sequence:
-            protobuf.write_uint64(out, 3, self.sequence)
-        return out.getvalue()
-
-    @staticmethod
-    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> OriginPosition:
-        """Decode the message. See `Reader` for `parts_max` and the errors."""
-        try:
-            return OriginPosition.read(Reader(data, parts_max), len(data))
-        except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.OriginPosition, data, parts_max)
-        return OriginPosition.read(Reader(data, parts_max), len(data))
-
-    @staticmethod
-    def read(reader: Reader, end: int) -> OriginPosition:
-        """Read the message that extends to the offset `end`."""
-        decoded = OriginPosition()
-        while reader.at < end:
-            tag = reader.tag()
-            if tag == 10:
-                decoded.node = reader.text()
-            elif tag == 16:
-                decoded.incarnation = reader.uint64()
-            elif tag == 24:
-                decoded.sequence = reader.uint64()
-            else:
-                raise UnusualEncoding
-        reader.leave(end)
-        return decoded
-
-
-class SessionPosition(protobuf.Message):
-    """The message `kvapi.v1.SessionPosition`."""
-
-    __slots__ = (
-        "generation",
-        "history",
-        "hlc",
-        "ordinal",
-        "origins",
-        "revision",
-        "shard",
-        "synced",
-        "voted",
-        "voted_ordinal",
-    )
-    ORIGINS_FIELD: Final = 3
-
-    def __init__(
-        self,
-        *,
-        shard: int = 0,
-        revision: int = 0,
-        origins: list[OriginPosition] | None = None,
-        hlc: int = 0,
-        history: int = 0,
-        ordinal: int = 0,
-        synced: int | None = None,
-        generation: int = 0,
-        voted: int = 0,
-        voted_ordinal: int = 0,
-    ) -> None:
-        self.shard = shard
-        self.revision = revision
-        self.origins: list[OriginPosition] = [] if origins is None else origins
-        self.hlc = hlc
-        self.history = history
-        self.ordinal = ordinal
-        self.synced = synced
-        self.generation = generation
-        self.voted = voted
-        self.voted_ordinal = voted_ordinal
-
-    def encode(self) -> bytes:
-        out = BytesWriter()
-        if self.shard:
-            protobuf.write_uint32(out, 1, self.shard)
-        if self.revision:
-            protobuf.write_uint64(out, 2, self.revision)
-        for origins_item in self.origins:
-            protobuf.write_blob(out, 3, origins_item.encode())
-        if self.hlc:
-            protobuf.write_fixed64(out, 4, self.hlc)
-        if self.history:
-            protobuf.write_fixed64(out, 5, self.history)
-        if self.ordinal:
-            protobuf.write_uint32(out, 6, self.ordinal)
-        if self.synced is not None:
-            protobuf.write_uint64(out, 7, self.synced)
-        if self.generation:
-            protobuf.write_uint32(out, 8, self.generation)
-        if self.voted:
-            protobuf.write_uint64(out, 9, self.voted)
-        if self.voted_ordinal:
-            protobuf.write_uint32(out, 10, self.voted_ordinal)
-        return out.getvalue()
-
-    @staticmethod
-    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> SessionPosition:
-        """Decode the message. See `Reader` for `parts_max` and the errors."""
-        try:
-            return SessionPosition.read(Reader(data, parts_max), len(data))
-        except UnusualEncoding:
-            data = protobuf.normalize(kv_pb2.SessionPosition, data, parts_max)
-        return SessionPosition.read(Reader(data, parts_max), len(data))
-
-    @staticmethod
-    def read(reader: Reader, end: int) -> SessionPosition:
-        """Read the message that extends to the offset `end`."""
-        decoded = SessionPosition()
-        while reader.at < end:
-            tag = reader.tag()
-            if tag == 8:
-                decoded.shard = reader.uint32()
-            elif tag == 16:
-                decoded.revision = reader.uint64()
-            elif tag == 26:
-                decoded.origins.append(OriginPosition.read(reader, reader.enter()))
-            elif tag == 33:
-                decoded.hlc = reader.fixed64()
-            elif tag == 41:
-                decoded.history = reader.fixed64()
-            elif tag == 48:
-                decoded.ordinal = reader.uint32()
-            elif tag == 56:
-                decoded.synced = reader.uint64()
-            elif tag == 64:
-                decoded.generation = reader.uint32()
-            elif tag == 72:
-                decoded.voted = reader.uint64()
-            elif tag == 80:
-                decoded.voted_ordinal = reader.uint32()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -5155,19 +5179,29 @@ class EventualWrite(protobuf.Message):
     """The message `kvapi.v1.EventualWrite`."""
 
     __slots__ = (
+        "after",
         "base",
+        "committed",
         "deletion",
         "hlc",
         "incarnation",
         "increment",
+        "is_pinned",
         "keep_ttl",
         "key",
         "node",
+        "place",
+        "received",
+        "received_term",
+        "replaced_by",
         "sequence",
+        "skipped",
         "traceparent",
         "ttl_ms",
         "value",
+        "waited_ms",
     )
+    AFTER_FIELD: Final = 16
 
     def __init__(
         self,
@@ -5184,6 +5218,15 @@ class EventualWrite(protobuf.Message):
         increment: int | None = None,
         ttl_ms: int = 0,
         keep_ttl: bool | None = None,
+        committed: int = 0,
+        received: int = 0,
+        received_term: int = 0,
+        after: list[OriginPosition] | None = None,
+        skipped: int = 0,
+        replaced_by: int = 0,
+        is_pinned: bool = False,
+        waited_ms: int = 0,
+        place: int = 0,
     ) -> None:
         self.node = node
         self.incarnation = incarnation
@@ -5197,6 +5240,15 @@ class EventualWrite(protobuf.Message):
         self.increment = increment
         self.ttl_ms = ttl_ms
         self.keep_ttl = keep_ttl
+        self.committed = committed
+        self.received = received
+        self.received_term = received_term
+        self.after: list[OriginPosition] = [] if after is None else after
+        self.skipped = skipped
+        self.replaced_by = replaced_by
+        self.is_pinned = is_pinned
+        self.waited_ms = waited_ms
+        self.place = place
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -5224,6 +5276,24 @@ class EventualWrite(protobuf.Message):
             protobuf.write_uint64(out, 11, self.ttl_ms)
         if self.keep_ttl is not None:
             protobuf.write_boolean(out, 12, self.keep_ttl)
+        if self.committed:
+            protobuf.write_uint64(out, 13, self.committed)
+        if self.received:
+            protobuf.write_uint64(out, 14, self.received)
+        if self.received_term:
+            protobuf.write_uint64(out, 15, self.received_term)
+        for after_item in self.after:
+            protobuf.write_blob(out, 16, after_item.encode())
+        if self.skipped:
+            protobuf.write_uint64(out, 17, self.skipped)
+        if self.replaced_by:
+            protobuf.write_uint64(out, 18, self.replaced_by)
+        if self.is_pinned:
+            protobuf.write_boolean(out, 19, self.is_pinned)
+        if self.waited_ms:
+            protobuf.write_uint64(out, 20, self.waited_ms)
+        if self.place:
+            protobuf.write_uint64(out, 21, self.place)
         return out.getvalue()
 
     @staticmethod
@@ -5265,6 +5335,24 @@ class EventualWrite(protobuf.Message):
                 decoded.ttl_ms = reader.uint64()
             elif tag == 96:
                 decoded.keep_ttl = reader.boolean()
+            elif tag == 104:
+                decoded.committed = reader.uint64()
+            elif tag == 112:
+                decoded.received = reader.uint64()
+            elif tag == 120:
+                decoded.received_term = reader.uint64()
+            elif tag == 130:
+                decoded.after.append(OriginPosition.read(reader, reader.enter()))
+            elif tag == 136:
+                decoded.skipped = reader.uint64()
+            elif tag == 144:
+                decoded.replaced_by = reader.uint64()
+            elif tag == 152:
+                decoded.is_pinned = reader.boolean()
+            elif tag == 160:
+                decoded.waited_ms = reader.uint64()
+            elif tag == 168:
+                decoded.place = reader.uint64()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -5312,11 +5400,24 @@ class SequenceCommand(protobuf.Message):
 class CollectCommand(protobuf.Message):
     """The message `kvapi.v1.CollectCommand`."""
 
-    __slots__ = ("horizon", "responses")
+    __slots__ = ("committed", "discard_quarantined", "forget", "horizon", "limit", "responses")
 
-    def __init__(self, *, horizon: int = 0, responses: bool = False) -> None:
+    def __init__(
+        self,
+        *,
+        horizon: int = 0,
+        responses: bool = False,
+        forget: int = 0,
+        limit: int = 0,
+        committed: int = 0,
+        discard_quarantined: int = 0,
+    ) -> None:
         self.horizon = horizon
         self.responses = responses
+        self.forget = forget
+        self.limit = limit
+        self.committed = committed
+        self.discard_quarantined = discard_quarantined
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -5324,6 +5425,14 @@ class CollectCommand(protobuf.Message):
             protobuf.write_uint64(out, 1, self.horizon)
         if self.responses:
             protobuf.write_boolean(out, 2, self.responses)
+        if self.forget:
+            protobuf.write_uint64(out, 3, self.forget)
+        if self.limit:
+            protobuf.write_uint32(out, 4, self.limit)
+        if self.committed:
+            protobuf.write_uint64(out, 5, self.committed)
+        if self.discard_quarantined:
+            protobuf.write_uint64(out, 6, self.discard_quarantined)
         return out.getvalue()
 
     @staticmethod
@@ -5345,6 +5454,14 @@ class CollectCommand(protobuf.Message):
                 decoded.horizon = reader.uint64()
             elif tag == 16:
                 decoded.responses = reader.boolean()
+            elif tag == 24:
+                decoded.forget = reader.uint64()
+            elif tag == 32:
+                decoded.limit = reader.uint32()
+            elif tag == 40:
+                decoded.committed = reader.uint64()
+            elif tag == 48:
+                decoded.discard_quarantined = reader.uint64()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -8143,6 +8260,72 @@ class ReadIndexResponse(protobuf.Message):
                 decoded.message = Message.read(reader, reader.enter())
             elif tag == 16:
                 decoded.index = reader.uint64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class WriteOrder(protobuf.Message):
+    """The message `kvapi.v1.WriteOrder`."""
+
+    __slots__ = ("overtaken", "overtaken_at", "place", "seen", "sequence")
+    OVERTAKEN_FIELD: Final = 4
+
+    def __init__(
+        self,
+        *,
+        sequence: int = 0,
+        place: int = 0,
+        seen: int = 0,
+        overtaken: list[OriginPosition] | None = None,
+        overtaken_at: int = 0,
+    ) -> None:
+        self.sequence = sequence
+        self.place = place
+        self.seen = seen
+        self.overtaken: list[OriginPosition] = [] if overtaken is None else overtaken
+        self.overtaken_at = overtaken_at
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.sequence:
+            protobuf.write_uint64(out, 1, self.sequence)
+        if self.place:
+            protobuf.write_uint64(out, 2, self.place)
+        if self.seen:
+            protobuf.write_uint64(out, 3, self.seen)
+        for overtaken_item in self.overtaken:
+            protobuf.write_blob(out, 4, overtaken_item.encode())
+        if self.overtaken_at:
+            protobuf.write_uint64(out, 5, self.overtaken_at)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> WriteOrder:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return WriteOrder.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.WriteOrder, data, parts_max)
+        return WriteOrder.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> WriteOrder:
+        """Read the message that extends to the offset `end`."""
+        decoded = WriteOrder()
+        while reader.at < end:
+            tag = reader.tag()
+            if tag == 8:
+                decoded.sequence = reader.uint64()
+            elif tag == 16:
+                decoded.place = reader.uint64()
+            elif tag == 24:
+                decoded.seen = reader.uint64()
+            elif tag == 34:
+                decoded.overtaken.append(OriginPosition.read(reader, reader.enter()))
+            elif tag == 40:
+                decoded.overtaken_at = reader.uint64()
             else:
                 raise UnusualEncoding
         reader.leave(end)

@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
 from kvcommon.key_text import quote_key
 from kvnode import limits
@@ -43,8 +43,6 @@ WOUND_AFTER: Seconds = 0.05
 WOUND_AFTER_HOLD_TIMES = 4
 """The same delay as a multiple of the mean hold time, because all transactions take longer on a busy node."""
 HOLD_TIME_WEIGHT = 0.1
-EVENTUAL_WAIT_MAX: Seconds = 0.05
-"""The longest time that an eventual write waits for a lock before it is accepted anyway."""
 DEFERRED_CHECKS_PER_ITERATION = 8
 
 
@@ -227,13 +225,6 @@ class LockWaitQueue:
             await self._until_room(context)
             blocking = self._blocking(replica, keys, index)
         context.timeline.enter(REPLY)
-
-    async def wait_briefly(self, replica: Replica, key: bytes, context: RequestContext) -> None:
-        """Give the transaction that writes the key a moment to be applied. A timeout is not an error."""
-        now = self._loop.time()
-        until = now + min(EVENTUAL_WAIT_MAX, (context.deadline - now) / 2)
-        with suppress(DeadlineExpired, Overloaded):
-            await self.until_readable(replica, key, replica.applied, context.with_deadline(until))
 
     def first_blocked(
         self, replica: Replica, targets: Sequence[bytes | Interval], index: Index

@@ -370,6 +370,16 @@ class Eventual(Section):
     After a tenth of this time without confirmation from the leader, the origin sends the write to all
     replicas.
     """
+    tombstone_retention_s: float = Field(default=7 * 86_400, gt=0, le=3_650 * 86_400)
+    """The longest time for which a shard remembers a deletion because a member is absent.
+
+    The member's eventual writes need that memory. Those that outlive it are quarantined.
+    """
+    tombstone_size_bytes_max: Size = Field(default=GIB, ge=0, le=1024 * GIB)
+    """The disk space that a node may use for those deletions, which its replicas share equally.
+
+    A deletion takes about 250 bytes. A node uses at most a sixteenth of its store for them.
+    """
 
 
 class Transactions(Section):

@@ -138,6 +138,7 @@ class ReplicaSet:
             on_configured=self.maybe_serve,
             floor=self.floors.get(shard, (0, 0)),
             meter=self.meter,
+            monotonic=self._loop.time,
         )
         if former is None:
             replica.restore_local_rows(self._store.scan(shard, LOCAL, after_prefix(LOCAL)), now)
@@ -342,10 +343,14 @@ class ReplicaManager(Subsystem):
         """Send one request, and remove each origin whose last write the peer has applied."""
         pending = replica.pending_writes
         # Treat all writes as overdue for handoff, because no other node may be left to send them.
-        overdue_at = self._loop.time() + 2 * pending.handoff_after
         request = replication_pb2.ReplicateEventualRequest(
             batches=pending.batches_for(
-                peer, "", limits.EVENTUAL_BATCH_WRITES_MAX, limits.EVENTUAL_BATCH_SIZE_BYTES_MAX, overdue_at
+                peer,
+                "",
+                limits.EVENTUAL_BATCH_WRITES_MAX,
+                limits.EVENTUAL_BATCH_SIZE_BYTES_MAX,
+                self._loop.time(),
+                is_urgent=True,
             )
         )
         for origin in unsequenced:  # An empty batch asks for the peer's position.

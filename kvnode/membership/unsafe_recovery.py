@@ -174,7 +174,11 @@ def _writes_through_gaps(survivor: Survivor, store: Store, shard: Shard) -> Iter
     writes = (*flushed, *survivor.recovered.shard(shard).eventual)
     held = {(write.origin, write.sequence): write for write in writes}
     ordered = sorted(held)
-    after_gap = {origin: sequence for origin, sequence in ordered if (origin, sequence - 1) not in held}
+    after_gap = {
+        origin: sequence
+        for origin, sequence in ordered
+        if (origin, sequence - held[origin, sequence].skipped - 1) not in held
+    }
     machine = survivor.shards[shard].machine
     sequenced = machine.eventual.sequenced
     for origin, sequence in ordered:

@@ -105,7 +105,9 @@ def _estimate_rows(replica: Replica) -> int:
     machine = replica.machine
     changes = sum(_estimate_changes(keyspace.info) for keyspace in machine.keyspaces.by_name.values())
     superseded = min(machine.eventual.superseded_total, rules.SUPERSEDED_WRITES_PER_SHARD_MAX)
-    return machine.rows.keys + 2 * machine.rows.tombstones + machine.expiry.keys + superseded + changes
+    deletions = 2 * (machine.rows.tombstones + machine.rows.archive.count)
+    quarantined = machine.eventual.quarantine.count
+    return machine.rows.keys + deletions + machine.expiry.keys + superseded + quarantined + changes
 
 
 def _estimate_changes(info: KeyspaceInfo) -> int:

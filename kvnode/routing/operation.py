@@ -25,7 +25,7 @@ import structlog
 from google.protobuf.message import Message as LibraryMessage
 
 from kvnode import limits
-from kvnode.codec.messages import Command, RequestId
+from kvnode.codec.messages import Command, RequestId, SessionPosition
 from kvnode.concurrency.contention_queue import ContentionQueue
 from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.errors import (
@@ -214,12 +214,12 @@ class Operation(Expiring, Generic[R]):
         self._expect(replica, _PROPOSAL)
 
     def accept_eventual(
-        self, replica: Replica, key: bytes, change: Change, acks: int, token: bytes, ttl: Ttl
+        self, replica: Replica, key: bytes, change: Change, acks: int, seen: SessionPosition | None, ttl: Ttl
     ) -> None:
         """Accept an eventual write. The result is the `Write`, once it is durable on this node."""
         self._check_deadline()
         timeline = self.context.timeline
-        self.services.proposer.accept_eventual(replica, key, change, acks, token, self, timeline, ttl)
+        self.services.proposer.accept_eventual(replica, key, change, acks, seen, self, timeline, ttl)
         self._expect(replica, _EVENTUAL_WRITE)
 
     def get_read_index(self, replica: Replica, leader: NodeName) -> None:

@@ -195,7 +195,11 @@ class Planner:
                 read.allow(replica, replica.applied)
             elif read.consistency == SESSION and session.is_served_by(replica, read.seen):
                 read.allow(replica, 0 if read.seen is None else read.seen.revision)
-            elif read.consistency == SESSION and not read.has_waited_for_session:
+            elif (
+                read.consistency == SESSION
+                and not read.has_waited_for_session
+                and not session.departed_origin(replica, read.seen, self._map)
+            ):
                 return WaitForSession(replica)
             else:
                 return self._plan_with_leader(read, replica, may_forward)
@@ -235,6 +239,9 @@ class Planner:
         if leader != self._me and (read.consistency != STRONG or (replica.raft.disk_full and may_forward)):
             return Forward(leader)
         if read.consistency == SESSION:
+            origin = session.departed_origin(replica, read.seen, self._map)
+            if origin and replica.applied >= replica.raft.term_start_index:
+                raise session.write_lost(shard, origin)
             # The session has seen an eventual write that only another replica has. ReadIndex cannot fetch it.
             raise Unavailable(
                 f"shard {shard}: {self._me} has not yet received all writes that the session has seen; "

@@ -13,7 +13,7 @@ from kvcommon.keyspaces import prefix_of
 from kvcommon.lease_ids import MIGRATED_OWNER
 from kvnode import limits, rules
 from kvnode.cluster_version import NEW_COMMANDS
-from kvnode.codec.messages import Command, KeyspaceRequest
+from kvnode.codec.messages import Command, KeyspaceRequest, SessionPosition
 from kvnode.errors import ChangeRefused, ErrorKind, InvalidRequest, NoSpace, Overloaded, Unavailable
 from kvnode.observability.stages import WAL_QUEUE, Timeline
 from kvnode.protocol.eventual.pending import PendingWrites
@@ -212,7 +212,7 @@ class Proposer:
         key: bytes,
         change: Change,
         acks: int,
-        session_token: bytes,
+        seen: SessionPosition | None,
         waiter: Waiter[Write],
         timeline: Timeline,
         ttl: Ttl = NO_TTL,
@@ -238,6 +238,8 @@ class Proposer:
                 "which has not yet caught up with its own earlier writes; use another node",
                 shard=replica.shard,
             )
+        now = self.driver.time()
+        replica.pending_writes.coalesce(now)
         self._check_backlog(replica.pending_writes, key)
         if change is not None:
             size_bytes = len(key) + (len(change) if isinstance(change, bytes) else 0)
@@ -245,11 +247,11 @@ class Proposer:
         else:
             is_first = self._frees(replica, key) and not replica.pending_writes.count_at_key(key)
             self._check_space(replica, Growth.FREES if is_first else Growth.RESIDUE, len(key))
-        seen = session.parsed(session_token).positions.get(replica.shard) if session_token else None
         # The session token is untrusted input, so clamp its timestamp to now + the maximum clock skew.
         above = min(seen.hlc, self._clock() + (rules.CLOCK_SKEW_MS_MAX << 16)) if seen else 0
         timeline.enter(WAL_QUEUE)
-        replica.accept(key, change, above, waiter, self.driver.time(), timeline.traceparent, ttl)
+        preceding = session.preceding(seen, replica.me)
+        replica.accept(key, change, above, waiter, now, timeline.traceparent, ttl, preceding, acks > 1)
         self.driver.wake(replica.shard)
 
     def _check_backlog(self, pending: PendingWrites, key: bytes) -> None:

@@ -224,8 +224,8 @@ class _LocalPart(_Part):
         self._replica = replica
         self._reverse = request.reverse
         self._rows = replica.machine.rows.scan_rows(start, end, request.reverse)
-        is_tentative = request.consistency in (_EVENTUAL, _SESSION)
-        self._pending = pending_keys(replica, start, end) if is_tentative else []
+        self._is_tentative = request.consistency in (_EVENTUAL, _SESSION)
+        self._pending = pending_keys(replica, start, end) if self._is_tentative else []
         """The remaining keys with pending writes. The next one is last."""
         if not request.reverse:
             self._pending.reverse()
@@ -272,7 +272,7 @@ class _LocalPart(_Part):
                 items.add(self.key, value, revisions_of(row))
                 return
         stored = None if row is None else decode_version(row)
-        visible = visible_version(self._replica, self.key, stored, self._is_pending)
+        visible = visible_version(self._replica, self.key, stored, self._is_tentative)
         if visible is None:
             return
         version = visible.version

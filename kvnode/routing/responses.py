@@ -95,8 +95,7 @@ class Responses:
             return GetResponse(served=self.served(replica, consistency, token))
         version = seen.version
         # The session token must also cover a tentative delete that the client has seen.
-        writes = None if seen.tentative is None else {seen.tentative.origin: seen.tentative.sequence}
-        served = self.served(replica, consistency, token, None, writes, version.hlc)
+        served = self.served(replica, consistency, token, None, seen.tentative, version.hlc)
         if version.value is None:
             return GetResponse(served=served)
         return GetResponse(

@@ -12,13 +12,15 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.codec.messages import OriginPosition, SessionPosition, SessionToken
 from kvnode.codec.protobuf import UNLIMITED
 from kvnode.errors import InvalidRequest, SessionLost
+from kvnode.protocol.eventual.seen import NOTHING_SEEN, Seen, Vector, including
+from kvnode.protocol.raft.validation import NUMBER_MAX
 from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.replica import Replica
-from kvnode.types import Hlc, Index, Origin, Shard
+from kvnode.types import Hlc, Index, NodeName, Origin, Shard
 
 LARGE_TOKEN_SIZE_BYTES: Final = 512
 """The work on a token of at least this size is charged to the meter (invariant 15)."""
@@ -158,10 +160,57 @@ def is_served_by(replica: Replica, seen: SessionPosition | None) -> bool:
 
 
 def _has(replica: Replica, origin: Origin, sequence: int) -> bool:
-    return (
-        replica.machine.eventual.sequenced[origin] >= sequence
-        or replica.pending_writes.visible_sequence(origin) >= sequence
+    sequenced = replica.machine.eventual.sequenced
+    return sequenced.reflects(origin, sequence) or replica.pending_writes.reflects(
+        origin, max(sequence, sequenced.needed(origin))
     )
+
+
+def departed_origin(replica: Replica, seen: SessionPosition | None, shard_map: ShardMap) -> NodeName:
+    """Return a former member whose write the session has seen and the replica lacks, or an empty string."""
+    for each in [] if seen is None else seen.origins:
+        is_member = each.node in shard_map.members or each.node in replica.raft.configuration.replicas
+        if not is_member and not _has(replica, Origin(each.node, each.incarnation), each.sequence):
+            return each.node
+    return ""
+
+
+def write_lost(shard: Shard, origin: NodeName) -> SessionLost:
+    """Return the error for a token that names a write which was lost with its node."""
+    return SessionLost(
+        f"shard {shard}: the session has seen an eventual write that {origin[: limits.MEMBER_NAME_SIZE_MAX]} "
+        "had not replicated when it left the cluster; start a new session",
+        shard=shard,
+    )
+
+
+def seen_by(
+    token: bytes, client: SessionPosition | None, shard: Shard, generation: int
+) -> SessionPosition | None:
+    """Merge the fields `session` and `seen` of an eventual write into one position in its shard."""
+    own = parsed(token).positions.get(shard) if len(token) else None
+    if client is None or client.shard != shard or client.generation != generation:
+        return own
+    if len(client.origins) > rules.SEEN_NODES_MAX:
+        raise InvalidRequest(
+            "seen", f"has {len(client.origins)} origins; send only the latest {rules.SEEN_NODES_MAX} nodes"
+        )
+    return client if own is None else _merge_positions([own, client])
+
+
+def preceding(seen: SessionPosition | None, me: Origin) -> Seen:
+    """Return what precedes a write that the origin `me` accepts from a client at this position.
+
+    The position is untrusted input. A forged one affects only the key that the client may write anyway.
+    """
+    if seen is None:
+        return NOTHING_SEEN
+    after: Vector = []
+    for each in seen.origins:
+        origin = Origin(each.node, each.incarnation)
+        if origin != me and 0 < len(each.node) <= limits.MEMBER_NAME_SIZE_MAX:
+            after = including(after, origin, each.sequence)
+    return Seen(min(max(seen.revision, seen.voted), NUMBER_MAX), after)
 
 
 def advance(
@@ -202,7 +251,7 @@ def _encode(
     if needed is not None:
         for origin, sequence in needed.items():
             # The applied index covers every write that this replica has applied.
-            if replica.machine.eventual.sequenced[origin] >= sequence:
+            if replica.machine.eventual.sequenced.reflects(origin, sequence):
                 revision = max(revision, replica.applied)
             else:
                 origins.append(

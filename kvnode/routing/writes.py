@@ -27,6 +27,7 @@ from kvnode.codec.protobuf import Message
 from kvnode.errors import InvalidRequest, KvnodeError
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Locks
+from kvnode.routing import session
 from kvnode.routing.operation import Operation, Services
 from kvnode.routing.planner import Forward, Serve, WaitForLeader
 from kvnode.routing.responses import add_text
@@ -322,11 +323,7 @@ def _write_result(result: ApplyResult) -> WriteResult:
 class EventualWrite(Operation[bytes]):
     """An eventual put, delete or increment.
 
-    The write is ordered after the session's earlier reads and writes, even if nodes with faster clocks served
-    them.
-
-    A put or delete waits briefly for a transaction that writes its key. The client may already have that
-    transaction's response, and a write that is accepted before the transaction is applied is superseded.
+    It is ordered after its client's earlier reads and writes, without waiting for any of them to arrive here.
     """
 
     def __init__(
@@ -338,7 +335,6 @@ class EventualWrite(Operation[bytes]):
         super().__init__(services, context)
         self._request = request
         self.is_write = True
-        self._has_waited = False
 
     def advance(self) -> None:
         """Accept the write on the local replica, or forward it."""
@@ -366,14 +362,10 @@ class EventualWrite(Operation[bytes]):
         if self.services.prefetcher.is_cold and self.waits_for_disk({shard: [DATA + request.key]}):
             return
         replica = plan.replica
-        locks = self.services.locks
+        seen = session.seen_by(request.session, request.seen, shard, self.services.shard_map.generation)
         if isinstance(request, IncrementRequest):
             number_of(request.key, replica.machine.rows.version(request.key))  # This raises `NotANumber`.
-        elif replica.machine.transactions.locks.writer(request.key) is not None and not self._has_waited:
-            self._has_waited = True
-            self.wait(partial(locks.wait_briefly, replica, request.key, self.context))
-            return
-        self.accept_eventual(replica, request.key, change, request.acks, request.session, ttl)
+        self.accept_eventual(replica, request.key, change, request.acks, seen, ttl)
 
     def on_accepted(self, replica: Replica, write: Write) -> None:
         """Respond once the write is on as many replicas as the client has asked for."""

@@ -1,6 +1,6 @@
 """Schedules the garbage collection of tombstones, watermarks, history and responses in the shards led here.
 
-`kvnode.shard.gc` decides what can be collected. This module decides when, and which followers count as live.
+`kvnode.shard.gc` decides what can be collected. This module decides when.
 It also proposes the steps of the keyspaces' unfinished deletions.
 """
 
@@ -10,23 +10,20 @@ from collections.abc import Callable, Container
 from contextlib import suppress
 from functools import partial
 
-from kvapi.v1.message_pb2 import NODE_STATE_FAILED
 from kvnode import limits
 from kvnode.errors import CorruptRow
-from kvnode.protocol.failure_detection import FailureDetector
+from kvnode.protocol.raft import leader
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import TICKS_PER_SECOND, Subsystem
 from kvnode.runtime.prefetch import Prefetch, Prefetcher
 from kvnode.runtime.space import Space
+from kvnode.runtime.tombstone_retention import TombstoneRetention
 from kvnode.shard.budget import delete_space
 from kvnode.shard.keyspace.change_index import limit_memory
 from kvnode.shard.keyspace.deletion import verify_next_step
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_spans import rows_of_step
-from kvnode.types import NodeName, Seconds, Shard
-
-HANDOFF_SILENCE_MAX: Seconds = 300.0
-"""The time for which tombstones are kept after a node with a removed replica has stopped, as for a reboot."""
+from kvnode.types import Shard
 
 
 class StepWaiter:
@@ -53,19 +50,21 @@ class ShardGc(Subsystem):
     def __init__(
         self,
         driver: Driver,
-        detector: FailureDetector,
+        retention: TombstoneRetention,
         space: Space,
         prefetcher: Prefetcher,
         corrupt_shards: Container[Shard],
     ) -> None:
         self._driver = driver
-        self._detector = detector
+        self._retention = retention
         self._space = space
         self._prefetcher = prefetcher
         self._corrupt_shards = corrupt_shards
         self._prefetches: dict[Shard, Prefetch] = {}
         self._ticks = 0
         self._collecting: dict[Shard, None] = {}
+        self._forgetting: dict[Shard, bool] = {}
+        """True for the shards whose last proposal removes archived tombstones. More may be due."""
 
     def tick(self) -> None:
         """Propose garbage collection once a second.
@@ -89,25 +88,25 @@ class ShardGc(Subsystem):
                 driver.wake(shard)
             if replica.is_leader and replica.machine.keyspaces.by_name and not space.is_flush_behind():
                 self._collect_history(replica, count_max, is_due)
-            if replica.is_leader and (is_due or replica.machine.rows.tombstones > count_max):
+            has_backlog = replica.machine.rows.tombstones > count_max or self._forgetting.get(shard)
+            if replica.is_leader and (is_due or has_backlog):
                 if space.is_flush_behind():
                     return
-                live = [name for name in self._live_peers(replica) if not space.blocks_gc(name)]
                 with suppress(CorruptRow):  # Skip the shard until it is repaired.
-                    is_urgent = space.is_full_of_tombstones or self._deletion_needs_gc(replica)
-                    replica.maybe_collect(live, count_max, waits_for_pending=not is_urgent)
+                    self._collect_tombstones(replica, count_max)
                 driver.wake(shard)
 
-    def _live_peers(self, replica: Replica) -> list[NodeName]:
-        """Return the followers that have not failed, and the nodes whose removed replicas may hand off."""
-        detector = self._detector
-        followers = replica.raft.progress
-        live = [name for name in followers if detector.state(name) != NODE_STATE_FAILED]
-        for name in detector.peers_storing(replica.shard):
-            silence = self._driver.time() - (detector.last_heard(name) or 0.0)
-            if name not in followers and silence < HANDOFF_SILENCE_MAX:
-                live.append(name)
-        return live
+    def every_second(self) -> None:
+        """Let the retention observe all replicas, because any of them may become the leader."""
+        for replica in self._driver.replicas.values():
+            self._retention.observe(replica, self._driver.time())
+
+    def _collect_tombstones(self, replica: Replica, count_max: int) -> None:
+        forget = self._retention.forgettable(replica, count_max, self._driver.time())
+        self._forgetting[replica.shard] = replica.machine.rows.archive.end_of_oldest(1, forget) > 0
+        if not replica.maybe_collect(forget, count_max):
+            for name in self._retention.usage(replica).awaited:
+                leader.poll(replica.raft, name)
 
     def _continue_deletions(self, shard: Shard) -> None:
         """Propose the next steps. Each step that is applied calls this again, without waiting for a tick."""

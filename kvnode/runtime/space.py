@@ -11,14 +11,13 @@ counts what the node has accepted since the last measurement.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import structlog
 
 from kvapi.v1.failure_detection_pb2 import SpaceReport
 from kvnode.codec.messages import LogEntry
-from kvnode.errors import CorruptRow, ErrorKind, KvnodeError, NoSpace, Overloaded, Unavailable
+from kvnode.errors import ErrorKind, KvnodeError, NoSpace, Overloaded, Unavailable
 from kvnode.protocol.eventual.pending import UNLIMITED
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.raft.progress import Mode
@@ -59,8 +58,8 @@ It ends early if the node gets more space.
 """
 OVERRUN_TIME: Final[Seconds] = 1.0
 """The time for which a replica accepts no entries after one did not fit."""
-STUCK_TIME: Final[Seconds] = 5.0
-"""The time for which tombstones are kept for a follower that is stuck."""
+ARCHIVE_SHARE: Final = 16
+"""Archived tombstones take at most this fraction of the store's limit, so that deletes still free space."""
 AMPLE_RESERVES: Final = 4
 """A node reports its headroom only while that is smaller than this multiple of its reserve."""
 AMPLE_SEGMENTS: Final = 16
@@ -124,8 +123,6 @@ class Space:
         """False if `admit` would accept any write within the headroom, so the proposer can skip it."""
         self.measured = SpaceMeasurements(storage, disk, store, tables)
         self._measured_at = self._driver.time()
-        self.is_full_of_tombstones = False
-        """True if GC must stop waiting for pending writes, because tombstones may be using their room."""
         self._pinned_log_bytes = 0
         self._sequencing_bytes = 0
         self._step_room_bytes = 0
@@ -138,7 +135,6 @@ class Space:
         """The report that heartbeats carry to the peers."""
         self._peers: dict[NodeName, SpaceReport] = {}
         self._reported_at: dict[NodeName, Seconds] = {}
-        self._stuck_since: dict[NodeName, Seconds] = {}
         self._full_since: Seconds = 0.0
         self._full_until: Seconds = 0.0
         self._growth_room_bytes = 0
@@ -207,9 +203,7 @@ class Space:
             is_stuck=is_stuck,
             allowance_bytes=2 * measured.flush_size_bytes_max(),
             eventual_room_bytes=0 if is_stuck else max(0, room_bytes),
-            has_pending_writes=any(
-                replica.pending_writes.has_own_writes for replica in replicas if replica.pending_writes.size
-            ),
+            archive_bytes_max=max(1, limit_bytes // ARCHIVE_SHARE // max(1, len(replicas))),
         )
         self.is_restricted = self._is_any_node_full() or self.is_flush_behind()
 
@@ -283,16 +277,6 @@ class Space:
         self.nearly_full_peers = {
             name: peer for name, peer in self.nearly_full_peers.items() if name in self._reported_at
         }
-        with suppress(CorruptRow):  # Keep the previous value until the shard is repaired.
-            self.is_full_of_tombstones = self._has_mostly_tombstones()
-
-    def _has_mostly_tombstones(self) -> bool:
-        if not self._is_any_node_full():
-            return False
-        shards = [replica.machine.rows for replica in self._driver.replicas.values()]
-        if sum(rows.tombstones for rows in shards) <= sum(rows.keys for rows in shards):
-            return False
-        return sum(rows.tombstone_bytes() for rows in shards) > self.measured.capacity.reserve_bytes // 32
 
     def _set_full(self, is_full: bool) -> None:
         if is_full and not self.is_full:
@@ -317,8 +301,6 @@ class Space:
 
     def on_report(self, peer: NodeName, report: SpaceReport) -> None:
         """Record a peer's space report. A peer that has not sent one counts as having room."""
-        if report.is_stuck and not self.is_stuck(peer):
-            self._stuck_since[peer] = self._driver.time()
         self._peers[peer] = report
         self._reported_at[peer] = self._driver.time()
         # Use only half, because other leaders get the same report, and it omits the entries in flight.
@@ -354,13 +336,10 @@ class Space:
         has_reports = self._driver.time() > self._full_since + 2 * MEASURE_INTERVAL
         return has_reports and self.majority_has_room(replica)
 
-    def blocks_gc(self, peer: NodeName) -> bool:
-        """Return True if GC must not wait for the peer, because it or this node lacks room for tombstones."""
-        if not self.is_stuck(peer):
-            return False
-        if self._peers[peer].has_pending_writes and not self.is_full_of_tombstones:
-            return False  # GC would supersede acknowledged writes that are only waiting for room.
-        return self.is_full or self._driver.time() > self._stuck_since[peer] + STUCK_TIME
+    def archive_bytes_max(self, replica: Replica) -> int:
+        """Return the space for archived tombstones that the shard's smallest replica has."""
+        reports = [self._peers[name] for name in replica.raft.voters if name in self._peers]
+        return min(report.archive_bytes_max or UNLIMITED for report in [self.report, *reports])
 
     # ---- entries from other leaders (`shard.space_budget.Room`) --------------------------------------------
 

@@ -8,9 +8,11 @@ from typing import Final
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits, rules
+from kvnode.codec.messages import WriteOrder
 from kvnode.errors import CorruptRow
 from kvnode.invariant import invariant
-from kvnode.protocol.eventual.conflict import NOT_A_NUMBER, Stamp, Superseded, resolve_conflict
+from kvnode.protocol.eventual.conflict import HORIZON, NOT_A_NUMBER, Register, Superseded
+from kvnode.protocol.eventual.seen import Seen
 from kvnode.protocol.eventual.watermarks import Watermarks
 from kvnode.protocol.eventual.write import Write, decode_write
 from kvnode.protocol.two_phase_commit.locks import WORK_COUNTED_MIN, Locks, LockTable
@@ -19,12 +21,13 @@ from kvnode.shard.blocked_writes import BlockedWrites
 from kvnode.shard.budget import write_cost
 from kvnode.shard.counters import changed
 from kvnode.shard.event_buffer import Source
+from kvnode.shard.quarantine import Quarantine
 from kvnode.shard.row_layout import SUPERSEDED, WAITING, after_prefix
 from kvnode.shard.row_writer import RowWriter
 from kvnode.shard.rows import Rows
 from kvnode.shard.superseded import Settled, SupersededRecord, decode_superseded, encode_superseded
-from kvnode.shard.version import encode_version
-from kvnode.types import Hlc, Index, Origin
+from kvnode.shard.version import Version, encode_version
+from kvnode.types import Hlc, Index, Origin, Term
 
 EVENTUAL: Final[int] = kv_pb2.EVENT_CAUSE_EVENTUAL
 _U64: Final = struct.Struct(">Q")
@@ -53,6 +56,7 @@ class EventualWrites:
         for _, row in rows.table.scan(SUPERSEDED, after_prefix(SUPERSEDED)):
             record = decode_superseded(row)
             self.superseded[record.origin, record.sequence] = record
+        self.quarantine = Quarantine(rows.table, rows.meter)
         self.blocked = BlockedWrites()
         for key, row in rows.table.scan(WAITING, after_prefix(WAITING)):
             write = decode_write(row)
@@ -76,14 +80,14 @@ class EventualWrites:
             old = None
         return write_cost(write.key, len(write.value), old)
 
-    def sequence_all(self, index: Index, now: Hlc, writes: list[Write]) -> Sequenced:
-        """Sequence the writes of one entry."""
+    def sequence_all(self, index: Index, term: Term, now: Hlc, writes: list[Write]) -> Sequenced:
+        """Sequence the writes of one entry. This modifies them."""
         reached: dict[Origin, int] = {}
         for write in writes:
-            reached[write.origin] = max(reached.get(write.origin, 0), self._sequence(index, now, write))
+            reached[write.origin] = max(reached.get(write.origin, 0), self._sequence(index, term, now, write))
         return Sequenced(reached)
 
-    def _sequence(self, index: Index, now: Hlc, write: Write) -> int:
+    def _sequence(self, index: Index, term: Term, now: Hlc, write: Write) -> int:
         """Apply an eventual write, or block it if its key is locked.
 
         Skip duplicates. Return its sequence number.
@@ -94,13 +98,19 @@ class EventualWrites:
         if sequence < expected:
             return sequence
         invariant(
-            sequence == expected,
+            write.continues(expected - 1),
             "eventual write %s %s is out of order, expected %s",
             origin,
             sequence,
             expected,
         )
         self.sequenced[origin] = sequence
+        if sequence > expected:
+            self.sequenced.on_skipped(origin, write.replaced_by)
+        # A blocked write is applied by a later entry, so record what depends on this one.
+        write.place = index
+        if write.seen.received:
+            write.seen = Seen(write.seen.index_in(term), write.seen.after)
         if self._locks and self._locks.is_locked(write.key):
             number = self.blocked.add(write, self.work_of(write))
             self._rows.table.put(WAITING + _U64.pack(number), write.encode())
@@ -109,51 +119,55 @@ class EventualWrites:
         return sequence
 
     def _apply(self, index: Index, now: Hlc, write: Write) -> None:
-        origin = write.origin
         key = write.key
-        base = write.base
-        sequence = write.sequence
+        archive = self._rows.archive
         old = self._rows.version(key)
+        known = archive.get(key) if old is None else old
+        register = register_of(known, archive.forgotten)
         self._writer.begin_revision()
         self._writer.events.source = source_of(write)
         # Clamp a timestamp from a fast clock to the leader's time plus the maximum clock skew.
         hlc = min(write.hlc, now + (rules.CLOCK_SKEW_MS_MAX << 16))
-        adds = write.adds
-        if old is not None and (adds or base >= old.effective_index or origin == (old.node, old.incarnation)):
-            # The write is an increment, or its origin had seen or written the old version. It is therefore
-            # ordered after that version regardless of clock skew.
-            hlc = max(hlc, old.hlc + 1)
         value = changed(old, write.change)
         lost: Superseded | None
-        if adds:
-            lost = None if value is not None else Superseded(NOT_A_NUMBER, old.revision if old else 0)
+        if write.adds and value is None:
+            lost = Superseded(NOT_A_NUMBER, register.revision)
         else:
-            stamp = Stamp(hlc, origin.node, origin.incarnation)
-            lost = resolve_conflict(stamp, base, old.current if old else None, self._rows.gc_threshold)
+            lost = register.add(write, write.place, 0, hlc, archive.forgotten)
         if lost is not None or self._writer.events.source.traceparent:
             self.settled.append(Settled(write, index, lost))
-        if lost is not None:
-            self._writer.events.add(index, key, encode_version(value, hlc=hlc), None, lost)
-            self._remember_superseded(SupersededRecord(origin, sequence, key, index, lost, hlc))
-        else:
-            strong_index = old.strong_index if old else self._rows.gc_threshold
-            ttl_ms = 0 if value is None else write.ttl_ms
-            expires, lease = self._rows.expiry.lifetime(ttl_ms, 0, old if write.keep_ttl else None)
-            self._writer.write(
-                key,
-                value,
-                old,
-                revision=index,
-                hlc=hlc,
-                strong_index=strong_index,
-                node=origin.node,
-                incarnation=origin.incarnation,
-                expires=expires,
-                lease=lease,
-            )
-            self.recent.append((origin, sequence, index, key))
-            if len(self.recent) > limits.SEQUENCED_WRITES_PER_SHARD_MAX:
-                self.recent.popleft()
+        if lost is None:
+            self._write(index, write, value, old, register)
+            return
+        self._writer.events.add(index, key, encode_version(value, hlc=hlc), None, lost)
+        self._remember_superseded(SupersededRecord(write.origin, write.sequence, key, index, lost, hlc))
+        if lost.reason == HORIZON:
+            self.quarantine.add(write)
+        if known is not None and register.order.overtaken_at == write.place:
+            self._writer.set_order(key, known, register.order.encode(), is_archived=old is None)
+
+    def _write(
+        self, index: Index, write: Write, value: bytes | None, old: Version | None, register: Register
+    ) -> None:
+        ttl_ms = None if value is None else write.ttl_left_ms
+        expires, lease = self._rows.expiry.lifetime(ttl_ms or 0, 0, old if write.keep_ttl else None)
+        has_expired = ttl_ms == 0 and not (expires or lease)
+        self._writer.write(
+            write.key,
+            None if has_expired else value,
+            old,
+            revision=index,
+            hlc=register.hlc,
+            strong_index=register.strong_index,
+            node=write.origin.node,
+            incarnation=write.origin.incarnation,
+            expires=expires,
+            lease=lease,
+            order=register.order.encode(),
+        )
+        self.recent.append((write.origin, write.sequence, index, write.key))
+        if len(self.recent) > limits.SEQUENCED_WRITES_PER_SHARD_MAX:
+            self.recent.popleft()
 
     def _remember_superseded(self, record: SupersededRecord) -> None:
         self.superseded_total += 1
@@ -191,6 +205,15 @@ class EventualWrites:
         for back in range(1, min(len(revisions), len(self.recent)) + 1):
             origin, sequence, _, key = self.recent[-back]
             self.recent[-back] = (origin, sequence, revisions[-back], key)
+
+
+def register_of(version: Version | None, forgotten: Index) -> Register:
+    """Return the register of a key. Without a version, it may have been deleted at the index `forgotten`."""
+    if version is None:
+        return Register(0, Origin("", 0), 0, forgotten, WriteOrder())
+    origin = Origin(version.node, version.incarnation)
+    order = WriteOrder.decode(version.order)
+    return Register(version.hlc, origin, version.revision, version.strong_revision, order)
 
 
 def source_of(write: Write) -> Source:

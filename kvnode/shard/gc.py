@@ -1,7 +1,11 @@
 """Decides which tombstones and watermarks a shard can garbage-collect. The leader checks once a second.
 
-A tombstone is collected once every live replica has applied it and no live node has an older pending eventual
-write. An older write that arrives afterwards is superseded (`Rows.gc_threshold`).
+A tombstone leaves the rows that ranges scan after two checks, whichever members are absent. It is forgotten
+once it is at or below every member's **floor**, and is archived until then. A floor is an index that all
+pending and future eventual writes of the member have seen (invariant 11).
+
+A floor must hold across a crash, but a replica does not persist its commit index. Each entry of garbage
+collection therefore announces a committed index, and a restarted replica finds the latest one in its log.
 
 The watermarks of a node's earlier incarnations are retired once the node reports that all their writes are
 sequenced. That report is true, because a node keeps a pending write until its entry is committed, even if its
@@ -11,21 +15,25 @@ replica is removed.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
-from kvapi.v1 import replication_pb2
+from kvnode.codec.messages import CollectCommand, Command, RetireCommand
 from kvnode.protocol.eventual.pending import PendingWrites
 from kvnode.protocol.raft.core import Raft
+from kvnode.protocol.raft.log import RaftLog
 from kvnode.protocol.raft.progress import Progress
 from kvnode.shard.state_machine import StateMachine
 from kvnode.types import Index, NodeName, Origin
 
+_COLLECT_SIZE_BYTES_MAX: Final = 64
+"""An entry with an announcement is smaller, so larger ones need not be decoded."""
+
 
 class FollowerReport:
-    """The state of a follower's own pending eventual writes, as of its latest append response."""
+    """The state of a follower's pending eventual writes, as of its latest append response."""
 
-    def __init__(self, base_min: Index, incarnation_min: int) -> None:
-        self.base_min = base_min
-        """None of these writes has a lower base index."""
+    def __init__(self, floor: Index, incarnation_min: int) -> None:
+        self.floor = floor
         self.incarnation_min = incarnation_min
         """All writes of the follower's earlier incarnations are sequenced."""
 
@@ -35,42 +43,47 @@ def _report(progress: Progress) -> FollowerReport:
     return context if isinstance(context, FollowerReport) else FollowerReport(0, 0)
 
 
-def due(
-    raft: Raft,
-    machine: StateMachine,
-    holder: PendingWrites,
-    live: Sequence[NodeName],
-    count_max: int,
-    waits_for_pending: bool,
-) -> list[replication_pb2.Command]:
-    """Return the garbage collection commands to propose, without timestamps.
+def announced_in(log: RaftLog, applied: Index) -> Index:
+    """Return the latest committed index that a recovered log announces, or `applied` if that is higher."""
+    for index in range(log.last_index, applied, -1):
+        data = log.entry(index).data
+        collect = Command.decode(data).collect if len(data) <= _COLLECT_SIZE_BYTES_MAX else None
+        if collect is not None and collect.committed:
+            return max(applied, collect.committed)
+    return applied
 
-    `live` names the live nodes that have a replica, including a removed one that still hands off its writes.
-    If `waits_for_pending` is False, the commands may cause pending eventual writes to be superseded.
+
+def floors(
+    raft: Raft, machine: StateMachine, holder: PendingWrites, others: Sequence[NodeName]
+) -> dict[NodeName, Index]:
+    """Return the floor of each member that may hold eventual writes, as the shard's leader knows it.
+
+    `others` may include members whose replica was removed. They get no appends, so they report no floor.
     """
-    commands = []
-    if machine.rows.tombstones:
-        followers = [p for peer, p in raft.progress.items() if peer in live]
-        floors = [min(p.applied, _report(p).base_min) for p in followers]
-        # A removed replica gets no appends, so it cannot report how old its pending writes are.
-        floors += [0 for name in live if name != raft.me and name not in raft.progress]
-        up_to = min(
-            [holder.own_floor(machine.applied), machine.eventual.blocked.floor(machine.applied), *floors]
-        )
-        if not waits_for_pending:
-            # A deletion in steps blocks writes until its end, and needs the tombstones' space before then.
-            is_deleting = any(each.deletion is not None for each in machine.keyspaces.by_name.values())
-            floor = machine.applied if is_deleting else machine.eventual.blocked.floor(machine.applied)
-            up_to = min([floor, *(p.applied for p in followers)])
-        horizon = machine.rows.oldest_tombstones(count_max, up_to)
-        if horizon:
-            commands.append(replication_pb2.Command(collect=replication_pb2.CollectCommand(horizon=horizon)))
+    found = dict.fromkeys(others, 0)
+    for peer, progress in raft.progress.items():
+        found[peer] = _report(progress).floor
+    found[raft.me] = min(holder.floor(machine.announced), machine.eventual.blocked.floor(machine.applied))
+    return found
+
+
+def due(
+    raft: Raft, machine: StateMachine, holder: PendingWrites, forget: Index, count_max: int
+) -> list[Command]:
+    """Return the commands to propose, without timestamps. They forget tombstones up to the index `forget`."""
+    commands: list[Command] = []
+    rows = machine.rows
+    forget = max(forget, rows.archive.forgotten)
+    if rows.tombstones or rows.archive.end_of_oldest(1, forget):
+        horizon = rows.oldest_tombstones(count_max, machine.announced)
+        collect = CollectCommand(horizon=horizon, forget=forget, limit=count_max, committed=machine.applied)
+        commands.append(Command(collect=collect))
     oldest_pending = [Origin(holder.me.node, holder.oldest_pending_incarnation())]
     oldest_pending += [
         Origin(peer, _report(progress).incarnation_min) for peer, progress in raft.progress.items()
     ]
     for first in oldest_pending:
         if machine.eventual.sequenced.has_before(first):
-            retire = replication_pb2.RetireCommand(node=first.node, incarnation=first.incarnation - 1)
-            commands.append(replication_pb2.Command(retire=retire))
+            retire = RetireCommand(node=first.node, incarnation=first.incarnation - 1)
+            commands.append(Command(retire=retire))
     return commands

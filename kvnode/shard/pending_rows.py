@@ -30,9 +30,12 @@ class PendingWriteRows:
     """Tracks which pending writes are in the store, so that a flush can drop their WAL records."""
 
     def __init__(self) -> None:
-        self._stored: dict[bytes, bool] = {}
-        """The keys of the rows in the store. A row whose value is False must be written again."""
-        self._in_flush: dict[bytes, bool] = {}
+        self._stored: dict[bytes, Write] = {}
+        """The rows in the store. A row is written again if the pending write is another object."""
+        self._in_flush: dict[bytes, Write] = {}
+        self._is_corrupt = False
+        """True if every row must be written again."""
+        self._is_repairing = False
         self.stored_up_to: dict[Origin, int] = {}
         """The sequence of each origin's last stored write."""
         self._in_flush_up_to: dict[Origin, int] = {}
@@ -47,13 +50,14 @@ class PendingWriteRows:
         row.
         """
         rows: list[FlushRow] = []
-        pending: dict[bytes, bool] = {}
+        pending: dict[bytes, Write] = {}
+        self._is_repairing = self._is_corrupt
         self._in_flush_up_to = {}
         for write in writes:
             key = _key_of(write)
-            pending[key] = True
+            pending[key] = write
             self._in_flush_up_to[write.origin] = write.sequence
-            if not self._stored.get(key, False):
+            if self._is_corrupt or self._stored.get(key) is not write:
                 rows.append((key, write))
         rows.extend((key, None) for key in self._stored if key not in pending)
         # `_stored` changes only in `on_flushed`, because after a failed flush the obsolete rows must still be
@@ -64,20 +68,24 @@ class PendingWriteRows:
     def on_flushed(self) -> None:
         """Record that the store has the changes that `due` returned last."""
         self._stored = self._in_flush
+        self._is_corrupt = self._is_corrupt and not self._is_repairing
         self.stored_up_to = self._in_flush_up_to
 
     def stored_rows(self, writes: Iterable[Write]) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows that the store should have for `writes`. No flush may end meanwhile."""
+        first: dict[Origin, int] = {}
         for write in writes:
-            key = _key_of(write)
-            if key in self._stored:
+            first.setdefault(write.origin, write.sequence - write.skipped)
+        # A write that was coalesced since the last flush keeps its row, or a restart would find a gap.
+        for key, write in self._stored.items():
+            if write.origin in first and write.sequence >= first[write.origin]:
                 yield key, write.encode()
 
     def on_corrupt(self) -> None:
         """Make the next flush rewrite every row, because a snapshot repairs only the replicated rows."""
-        self._stored = dict.fromkeys(self._stored, False)
+        self._is_corrupt = True
         self.stored_up_to = {}
-        self._in_flush = dict.fromkeys(self._in_flush, False)  # A running flush has skipped the stored rows.
+        self._is_repairing = False  # A running flush may have skipped the stored rows.
         self._in_flush_up_to = {}
 
     @readable("a stored pending eventual write")
@@ -86,7 +94,7 @@ class PendingWriteRows:
         writes = []
         for key, row in rows:
             write = decode_write(row)
-            self._stored[key] = True
+            self._stored[key] = write
             self.stored_up_to[write.origin] = max(write.sequence, self.stored_up_to.get(write.origin, 0))
             writes.append(write)
         return writes

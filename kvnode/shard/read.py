@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from functools import partial
+from typing import Final
 
 from kvnode import limits, rules
-from kvnode.protocol.eventual.conflict import Current, Stamp, resolve_conflict
 from kvnode.shard.counters import changed
+from kvnode.shard.eventual_writes import register_of
 from kvnode.shard.replica import Replica
-from kvnode.shard.version import Version
+from kvnode.shard.version import Version, decode_version
 from kvnode.types import Origin
 
 _PENDING_KEY_COST: Final = 32
 """Overlaying a key's pending writes takes about as long as counting this many stored keys."""
+_NOT_IN_LOG: Final = 1 << 61
+"""The place of a pending write, which is beyond every log index."""
 
 
 class VisibleVersion:
@@ -20,25 +23,21 @@ class VisibleVersion:
 
     __slots__ = ("tentative", "ttl_ms", "version")
 
-    def __init__(self, version: Version, tentative: EventualOrigin | None, ttl_ms: int | None = None) -> None:
+    def __init__(
+        self, version: Version, tentative: dict[Origin, int] | None, ttl_ms: int | None = None
+    ) -> None:
         self.version = version
         self.tentative = tentative
-        """The eventual write that the value comes from, if that write has not been applied yet."""
+        """Each origin's last write that has led to the value and has not been applied yet, if any."""
         self.ttl_ms = ttl_ms
         """The remaining TTL, or None if the key does not expire."""
-
-
-class EventualOrigin(NamedTuple):
-    """Identifies the eventual write that a tentative value comes from."""
-
-    origin: Origin
-    sequence: int
 
 
 def read_key(replica: Replica, key: bytes, tentative: bool) -> VisibleVersion | None:
     """Return the key's visible version, which may be a tombstone, or None if the replica has no version.
 
-    If `tentative` is set, the result includes the effect of pending eventual writes.
+    If `tentative` is set, the result anticipates the log. It includes the effect of pending eventual writes,
+    and of a TTL that has certainly ended.
     """
     return visible_version(replica, key, replica.machine.rows.version(key), tentative)
 
@@ -47,47 +46,61 @@ def visible_version(
     replica: Replica, key: bytes, version: Version | None, tentative: bool
 ) -> VisibleVersion | None:
     """Return the result of `read_key` for a key whose stored version has already been read."""
-    visible = _overlay(replica, key, version) if tentative else None
-    if visible is None and version is not None:
-        visible = _stored(replica, version)
-    return visible
+    stored = None if version is None else _stored(replica, version, tentative)
+    return _overlay(replica, key, version, stored) if tentative else stored
 
 
-def _stored(replica: Replica, version: Version) -> VisibleVersion:
-    is_timed = version.expires or version.lease
-    ttl_ms = replica.machine.expiry.left_ms(version, replica.lease_time_ms()) if is_timed else None
-    return VisibleVersion(version, None, ttl_ms)
+def _stored(replica: Replica, version: Version, tentative: bool) -> VisibleVersion:
+    if not (version.expires or version.lease):
+        return VisibleVersion(version, None)
+    expiry = replica.machine.expiry
+    lease_time_ms = replica.lease_time_ms()
+    # A lease has no certain end, because its holder may be renewing it elsewhere.
+    if tentative and version.expires:
+        reached_ms = replica.lease_time_estimate.read(version.effective_index, replica.monotonic())
+        if reached_ms >= version.expires and reached_ms > expiry.lease_time_ms:
+            return VisibleVersion(Version(None, hlc=version.hlc), None)
+        lease_time_ms = max(lease_time_ms, reached_ms)
+    return VisibleVersion(version, None, expiry.left_ms(version, lease_time_ms))
 
 
-def _overlay(replica: Replica, key: bytes, version: Version | None) -> VisibleVersion | None:
+def _overlay(
+    replica: Replica, key: bytes, version: Version | None, visible: VisibleVersion | None
+) -> VisibleVersion | None:
     # Blocked writes are in the log but have no effect yet, so they are overlaid like pending writes.
-    pending = [*replica.machine.eventual.blocked.at_key(key), *replica.pending_writes.at_key(key)]
-    if not pending:
-        return None
-    replica.machine.meter.total += len(pending)
-    visible: VisibleVersion | None = None
-    current: Current | None = version.current if version else None
-    for write in sorted(pending, key=lambda w: (w.hlc, w.origin)):
-        stamp = Stamp(write.hlc, write.origin.node, write.origin.incarnation)
-        adds = write.adds
-        value = changed(visible.version if visible else version, write.change)
-        if adds and value is None:
+    writes = replica.machine.eventual.blocked.at_key(key)
+    if replica.pending_writes.count_at_key(key):
+        pending = replica.pending_writes.at_key(key, replica.monotonic())
+        writes = writes + sorted(pending, key=lambda w: (w.hlc, w.origin))
+    if not writes:
+        return visible
+    replica.machine.meter.total += len(writes)
+    archive = replica.machine.rows.archive
+    register = register_of(archive.get(key) if version is None else version, archive.forgotten)
+    sources: dict[Origin, int] = {}
+    for write in writes:
+        value = changed(visible.version if visible else None, write.change)
+        if write.adds and value is None:
             continue
-        if adds or resolve_conflict(stamp, write.base, current, replica.machine.rows.gc_threshold) is None:
-            strong_index = current.strong_index if current else replica.machine.rows.gc_threshold
-            latest = current.stamp if current and stamp.is_before(current.stamp) else stamp
-            current = Current(latest, 0, strong_index)
-            as_version = Version(
-                value,
-                hlc=write.hlc,
-                strong_index=strong_index,
-                node=write.origin.node,
-                incarnation=write.origin.incarnation,
-            )
-            before = (visible or (version and _stored(replica, version))) if write.keep_ttl else None
-            ttl_ms = before.ttl_ms if before and before.ttl_ms is not None else write.ttl_ms or None
-            visible = VisibleVersion(as_version, EventualOrigin(write.origin, write.sequence), ttl_ms)
+        place = write.place or _NOT_IN_LOG
+        if register.add(write, place, replica.raft.term, write.hlc, archive.forgotten) is not None:
+            continue
+        sources[write.origin] = write.sequence
+        ttl_ms = visible.ttl_ms if visible and write.keep_ttl else None
+        if ttl_ms is None:
+            ttl_ms = write.ttl_left_ms
+            if ttl_ms == 0:
+                value = None
+        visible = VisibleVersion(Version(value, hlc=write.hlc), sources, None if value is None else ttl_ms)
     return visible
+
+
+def _has_value(visible: VisibleVersion | None) -> bool:
+    return visible is not None and visible.version.value is not None
+
+
+def _is_absent(replica: Replica, row: bytes) -> bool:
+    return not _has_value(_stored(replica, decode_version(row), True))
 
 
 def pending_keys(replica: Replica, start: bytes, end: bytes | None) -> list[bytes]:
@@ -119,14 +132,18 @@ def count_live(
         work += replica.pending_writes.count_at_key(key)
     if cut is not None:
         end = cut
-    count, rest = replica.machine.rows.count(start, end, budget)
+    rows = replica.machine.rows
+    reached_ms = replica.lease_time_estimate.read(0, replica.monotonic())
+    if tentative and rows.expiry.keys and reached_ms > rows.expiry.lease_time_ms:
+        count, rest = rows.count_by_rows(start, end, budget, partial(_is_absent, replica))
+    else:
+        count, rest = rows.count(start, end, budget)
     if rest is None:
         rest = cut
     for key in pending:
         if rest is not None and key >= rest:
             break
-        version = replica.machine.rows.version(key)
-        visible = _overlay(replica, key, version)
-        if visible is not None:
-            count += (visible.version.value is not None) - (version is not None and version.value is not None)
+        version = rows.version(key)
+        stored = None if version is None else _stored(replica, version, True)
+        count += _has_value(_overlay(replica, key, version, stored)) - _has_value(stored)
     return count, rest

@@ -28,9 +28,10 @@ from kvnode.codec.messages import (
 from kvnode.errors import CorruptRow, KvnodeError, NoLeader, OutcomeUnknown
 from kvnode.invariant import InvariantViolated, invariant
 from kvnode.protocol.eventual.pending import UNLIMITED, PendingWrites
+from kvnode.protocol.eventual.seen import NOTHING_SEEN, Seen, including, union
 from kvnode.protocol.eventual.watermarks import EVERYTHING
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
-from kvnode.protocol.lease_clock import LeaseClock
+from kvnode.protocol.lease_clock import LeaseClock, LeaseTimeEstimate
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuration
 from kvnode.protocol.raft.core import Raft, RaftSettings
@@ -101,6 +102,7 @@ class Replica:
         on_configured: Callable[[Replica], None],
         floor: tuple[Term, Index] = (0, 0),
         meter: WorkMeter | None = None,
+        monotonic: Callable[[], Seconds] = float,
     ) -> None:
         """Create a replica from its recovered state.
 
@@ -112,6 +114,7 @@ class Replica:
             on_configured: Called with the replica when its configuration changes.
             floor: The end of the log of an earlier replica of this shard on this node, as in `Raft`.
             meter: The node's total, to which the replica adds its work.
+            monotonic: The clock of `now`. Reads use it to hide expired keys, and no entry depends on it.
         """
         self.shard = shard
         self.me = me
@@ -133,7 +136,15 @@ class Replica:
             applied=self.machine.applied,
             floor=floor,
         )
-        self.pending_writes = PendingWrites(shard, me, limits.PENDING_EVENTUAL_PER_SHARD_MAX, handoff_after)
+        self.pending_writes = PendingWrites(
+            shard, me, limits.PENDING_EVENTUAL_PER_SHARD_MAX, handoff_after, settings.clock_drift_max
+        )
+        self._known_commit = gc.announced_in(log, self.applied)
+        """An index that is known to be committed, although this replica may lack its entry."""
+        self.monotonic = monotonic
+        self.lease_time_estimate = LeaseTimeEstimate(
+            self.applied, self.machine.expiry.lease_time_ms, now, settings.clock_drift_max
+        )
         self.flushed: Index = self.machine.applied
         self.proposals = Proposals(proposal_bytes)
         self._on_configured = on_configured
@@ -275,28 +286,40 @@ class Replica:
         now: Seconds,
         traceparent: str = "",
         ttl: Ttl = NO_TTL,
+        seen: Seen = NOTHING_SEEN,
+        is_pinned: bool = False,
     ) -> None:
         """Accept a local client's eventual write, with a timestamp higher than `above`.
 
+        The write is ordered after what its client has `seen`, and after everything that this replica knows.
         The reply is the `Write`, sent once it is durable on this node.
         """
-        hlc = max(self.clock(), above + 1)
         version = self.machine.rows.version(key)
-        # Order the write after everything that this replica shows for the key, regardless of clock skew.
-        # Otherwise a client's write could lose to a value that the client has read.
-        if not isinstance(change, int):  # Increments are never superseded by timestamp.
-            hlc = max(hlc, (version.hlc if version else 0) + 1)
-            for pending in self._pending_at(key):
-                hlc = max(hlc, pending.hlc + 1)
-        write = self.pending_writes.accept(key, change, hlc, self.applied, now, traceparent, ttl)
+        hlc = max(self.clock(), above + 1, version.hlc + 1 if version else 0)
+        committed = max(seen.committed, self._known_commit, self.raft.commit)
+        after = seen.after
+        for pending in self._latest_pending_at(key):
+            hlc = max(hlc, pending.hlc + 1)
+            # Coalescing relies on this: the write wins wherever its origin's previous one would.
+            committed = max(committed, pending.base, pending.seen.committed)
+            after = union(after, pending.seen.after)
+            if pending.origin != self.me:
+                after = including(after, pending.origin, pending.sequence)
+        log = self.raft.log
+        seen = Seen(committed if committed > self.applied else 0, after)
+        if log.last_index > committed:
+            seen = Seen(seen.committed, after, log.last_index, log.last_term)
+        write = self.pending_writes.accept(
+            key, change, hlc, self.applied, now, traceparent, ttl, seen, is_pinned
+        )
         self._eventual_due.append(write)
         self._accepted.append(Reply(token, write))
 
-    def _pending_at(self, key: bytes) -> list[Write]:
-        """Return the key's eventual writes that have no effect yet, because they are blocked or pending."""
+    def _latest_pending_at(self, key: bytes) -> list[Write]:
+        """Return each origin's last write of the key that is blocked or pending."""
         writes = [*self.machine.eventual.blocked.at_key(key), *self.pending_writes.held_at_key(key)]
         self.machine.meter.total += len(writes) // limits.PENDING_LISTED_PER_UNIT
-        return writes
+        return list({write.origin: write for write in writes}.values()) if len(writes) > 1 else writes
 
     def _no_leader(self) -> NoLeader:
         name = self.raft.leader
@@ -312,6 +335,7 @@ class Replica:
 
         Reject it during a snapshot installation, or if it has entries and the disk is full.
         """
+        self._known_commit = max(self._known_commit, append.commit)
         if self.installing:
             result = ShardAppendResult(shard=self.shard, term=self.raft.term, out_of_space=True)
             self.raft.out_answers.append(OutgoingResponse(token, result))
@@ -429,6 +453,7 @@ class Replica:
         `heard_after` is a local time that is known to precede the sending of the heartbeat.
         """
         follows = self.raft.on_heartbeat(sender, lead, now)
+        self._known_commit = max(self._known_commit, lead.commit)
         if follows and heard_after is not None and lead.quorum_age_ms != QUORUM_AGE_UNKNOWN:
             self.staleness_tracker.on_commit(
                 lead.commit, heard_after - lead.quorum_age_ms / 1000, self.applied
@@ -492,6 +517,7 @@ class Replica:
             f"shard {self.shard}: the snapshot at index {index} holds the state at index {self.applied}",
         )
         self.flushed = self.applied
+        self._update_lease_time_estimate()
         self.raft.on_snapshot_installed(index, term, self._configuration())
         for origin, sequence in self.machine.eventual.sequenced.items():
             self.pending_writes.on_sequenced(origin, sequence)
@@ -533,19 +559,19 @@ class Replica:
         self.pending_writes.take_over(former.pending_writes)
         self._pending_rows = former._pending_rows
 
-    def maybe_collect(
-        self,
-        live: Sequence[NodeName],
-        count_max: int = limits.GC_TOMBSTONES_MAX,
-        waits_for_pending: bool = True,
-    ) -> None:
-        """On the leader, propose to garbage-collect the state that no live replica needs."""
-        if self.takes_proposals and leader.has_committed_in_term(self.raft):
-            for command in gc.due(
-                self.raft, self.machine, self.pending_writes, live, count_max, waits_for_pending
-            ):
-                command.hlc = self.clock()
-                leader.propose(self.raft, [command.SerializeToString()])
+    def floors(self, others: Sequence[NodeName] = ()) -> dict[NodeName, Index]:
+        """On the leader, return the result of `gc.floors`."""
+        return gc.floors(self.raft, self.machine, self.pending_writes, others)
+
+    def maybe_collect(self, forget: Index, count_max: int = limits.GC_TOMBSTONES_MAX) -> bool:
+        """On the leader, propose what `gc.due` returns. Return True if there was anything."""
+        if not (self.takes_proposals and leader.has_committed_in_term(self.raft)):
+            return False
+        commands = gc.due(self.raft, self.machine, self.pending_writes, forget, count_max)
+        for command in commands:
+            command.hlc = self.clock()
+            leader.propose(self.raft, [command.encode()])
+        return bool(commands)
 
     def discard_responses(self) -> None:
         """On the leader, propose to discard stored responses, because the disk is full."""
@@ -691,7 +717,7 @@ class Replica:
         """Add the fields of an append response that Raft does not know."""
         result.applied = self.applied
         result.watched = self.machine.events.is_watched
-        result.eventual_floor = self.pending_writes.own_floor(self.applied)
+        result.eventual_floor = self.pending_writes.floor(self.machine.announced)
         result.unplaced_life = self.pending_writes.oldest_pending_incarnation()
 
     def _on_role_change(self, now: Seconds) -> None:
@@ -742,9 +768,18 @@ class Replica:
         if room is not None:
             room.apply_room_bytes = flush_bytes_max - self._flush_bytes(page_bytes)
         self.staleness_tracker.on_applied(self.applied)
+        self._update_lease_time_estimate()
         if lookahead is not None and not lookahead.is_waiting:
             last = raft.applicable
         return has_room and machine.applied < last
+
+    def _update_lease_time_estimate(self) -> None:
+        expiry = self.machine.expiry
+        if expiry.keys:
+            is_current = self.applied >= max(self._known_commit, self.raft.commit)
+            self.lease_time_estimate.on_applied(
+                self.applied, expiry.lease_time_ms, self.monotonic(), is_current
+            )
 
     def _flush_bytes(self, page_bytes: int) -> int:
         table = self.machine.table

@@ -4,6 +4,11 @@
 |---|---|
 | d + key | the key's version (`version.py`) |
 | t + log index (8 bytes) + key | a tombstone, ordered so that garbage collection finds the oldest first |
+| f + shortened key | an archived tombstone (`tombstone_archive.py`) |
+| i + log index (8 bytes) + shortened key | the same, ordered so that the oldest is forgotten first |
+| F | the counters of that archive |
+| Q + number (8 bytes) | a quarantined eventual write (`quarantine.py`) |
+| Q | the range of those numbers |
 | s + number (8 bytes) | one of the last `SUPERSEDED_WRITES_PER_SHARD_MAX` superseded eventual writes |
 | w + number (8 bytes) | an eventual write that is blocked by a transaction's lock |
 | p + start (8 bytes) + id | a prepared transaction |
@@ -39,6 +44,10 @@ from kvnode.types import META_KEY, Index, Span, Term
 
 DATA: Final = b"d"
 TOMBSTONE: Final = b"t"
+ARCHIVED: Final = b"f"
+ARCHIVE_INDEX: Final = b"i"
+ARCHIVE_COUNTERS: Final = b"F"
+QUARANTINED: Final = b"Q"
 SUPERSEDED: Final = b"s"
 META: Final = META_KEY
 WAITING: Final = b"w"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from kvcommon.keyspaces import prefix_of
 from kvnode import rules
-from kvnode.codec.messages import Command, KeyspaceRequest, TransactionId, TransactionPart
+from kvnode.codec.messages import CollectCommand, Command, KeyspaceRequest, TransactionId, TransactionPart
 from kvnode.protocol.two_phase_commit.messages import txn_of
 from kvnode.shard.evaluate import prefix_interval, written_keys
 from kvnode.shard.expiry import EXPIRING, LEASED
@@ -19,6 +19,7 @@ from kvnode.shard.keyspace.leases import lease_name
 from kvnode.shard.keyspace.requests import Footprint, operations_of
 from kvnode.shard.row_layout import DATA, TOMBSTONE, RowSet, data_span
 from kvnode.shard.state_machine import StateMachine
+from kvnode.shard.tombstone_archive import archived_key, row_of_index
 from kvnode.types import Span
 
 
@@ -41,7 +42,7 @@ def rows_of(machine: StateMachine, command: Command) -> RowSet:
     if command.delete is not None:
         return [DATA + command.delete.key]
     if command.sequence is not None:
-        return [DATA + write.key for write in command.sequence.writes]
+        return [row for write in command.sequence.writes for row in rows_of_eventual(machine, write.key)]
     if (part := part_of(command)) is not None:
         return rows_of_part(part)
     if command.keyspace is not None:
@@ -56,6 +57,11 @@ def rows_of(machine: StateMachine, command: Command) -> RowSet:
     if command.resolve is not None:
         return _rows_of_commit(machine, command.resolve.transaction)
     return _rows_of_maintenance(machine, command)
+
+
+def rows_of_eventual(machine: StateMachine, key: bytes) -> RowSet:
+    """Return the rows that decide the effect of an eventual write of the key."""
+    return [DATA + key, archived_key(key)] if machine.rows.archive.count else [DATA + key]
 
 
 def rows_of_part(part: TransactionPart) -> RowSet:
@@ -137,8 +143,7 @@ def _rows_of_maintenance(machine: StateMachine, command: Command) -> RowSet:
             rows.append(_index(start, _numbered(EXPIRING, now_ms + 1), rules.EXPIRE_MAX))
         return rows
     if command.collect is not None:
-        end = _numbered(TOMBSTONE, command.collect.horizon + 1)
-        return [_index(_numbered(TOMBSTONE, machine.rows.gc_threshold), end, rules.STEP_WORK_MAX)]
+        return _rows_of_collect(machine, command.collect)
     collect = command.keyspace_collect
     keyspace = None if collect is None else machine.keyspaces.by_name.get(collect.keyspace)
     if collect is None or keyspace is None:
@@ -149,6 +154,21 @@ def _rows_of_maintenance(machine: StateMachine, command: Command) -> RowSet:
         return [history]
     start = max(keyspace.info.dropped_up_to, keyspace.prefix)
     return [history, data_span(start, keyspace.end, collect.limit, rules.STEP_WORK_MAX)]
+
+
+def _rows_of_collect(machine: StateMachine, collect: CollectCommand) -> RowSet:
+    start = _numbered(TOMBSTONE, machine.rows.gc_threshold)
+    end = _numbered(TOMBSTONE, collect.horizon + 1)
+    rows: RowSet = [_index(start, end, rules.STEP_WORK_MAX)]
+    if machine.rows.archive.count:
+        rows.append(Span(start, end, rules.STEP_WORK_MAX, rules.ENTRY_WORK_MAX, refers_to=_archived_row))
+        start, end = machine.rows.archive.index_bounds(collect.forget)
+        rows.append(Span(start, end, collect.limit, rules.ENTRY_WORK_MAX, refers_to=row_of_index))
+    return rows
+
+
+def _archived_row(index_key: bytes) -> bytes:
+    return archived_key(index_key[9:])
 
 
 def _keys_of_lease(machine: StateMachine, lease: int) -> Span:

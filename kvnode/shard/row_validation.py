@@ -15,14 +15,17 @@ from google.protobuf.message import DecodeError
 
 from kvapi.v1 import keyspaces_pb2, members_pb2, replication_pb2
 from kvnode import rules
+from kvnode.codec.messages import WriteOrder
 from kvnode.errors import Corrupt
 from kvnode.protocol.eventual.watermarks import decode_watermarks
 from kvnode.shard.client_sessions import session_name
 from kvnode.shard.expiry import LEASE_TIME_FIELDS
 from kvnode.shard.keyspace.history import Change
 from kvnode.shard.leases import GRANT_FIELDS, LEASE_FIELDS, NAMED_LEASE_FIELDS
+from kvnode.shard.quarantine import QUARANTINE_FIELDS
 from kvnode.shard.row_layout import Position
 from kvnode.shard.superseded import decode_superseded
+from kvnode.shard.tombstone_archive import ARCHIVE_FIELDS
 from kvnode.shard.version import decode_version
 
 META_FIELDS: Final = struct.Struct(">QQQQQQQ")
@@ -30,6 +33,15 @@ HORIZON_FIELDS: Final = struct.Struct(">QQQQ")
 _UNREADABLE: Final = (struct.error, DecodeError, IndexError, ValueError, RecursionError)
 _NUMBER: Final = struct.Struct(">Q")
 _KEY_SIZE_BYTES_MAX: Final = 1 + _NUMBER.size + rules.KEY_SIZE_BYTES_MAX
+_FIXED_SIZES: Final = {
+    b"a": LEASE_TIME_FIELDS.size,
+    b"b": _NUMBER.size,
+    b"h": _NUMBER.size,
+    b"o": _NUMBER.size,
+    b"n": HORIZON_FIELDS.size,
+    b"F": ARCHIVE_FIELDS.size,
+    b"Q": QUARANTINE_FIELDS.size,
+}
 
 
 @contextmanager
@@ -102,9 +114,14 @@ class SnapshotValidator:
 def _is_row(key: bytes, row: bytes, counts: _Counts) -> bool:
     prefix = key[:1]
     rest = key[1:]
-    if prefix == b"d":
-        counts.keys += decode_version(row).value is not None
-        return 0 < len(rest) <= rules.KEY_SIZE_BYTES_MAX
+    if key in _FIXED_SIZES:
+        return len(row) == _FIXED_SIZES[key]
+    if prefix in (b"d", b"f"):
+        version = decode_version(row)
+        if len(version.order):
+            WriteOrder.decode(version.order)
+        counts.keys += version.value is not None
+        return 0 < len(rest) <= rules.KEY_SIZE_BYTES_MAX and (prefix == b"d" or version.value is None)
     if prefix == b"t":
         counts.tombstones += 1
         return len(rest) > _NUMBER.size and not row
@@ -117,7 +134,7 @@ def _is_row(key: bytes, row: bytes, counts: _Counts) -> bool:
         decode_watermarks(row[META_FIELDS.size :])
         counts.meta = row
         return not rest
-    if prefix in (b"x", b"k"):
+    if prefix in (b"x", b"k", b"i"):
         return len(rest) > _NUMBER.size and not row
     if prefix == b"q":
         return len(rest) == _NUMBER.size and len(row) > 0 and len(row) % LEASE_FIELDS.size == 0
@@ -129,17 +146,11 @@ def _is_row(key: bytes, row: bytes, counts: _Counts) -> bool:
         change = Change(row)
         change.old()
         return len(rest) > 2 * _NUMBER.size and change.new().keyspace_revision > 0
-    if prefix == b"a":
-        return not rest and len(row) == LEASE_TIME_FIELDS.size
-    if prefix in (b"b", b"h", b"o"):
-        return not rest and len(row) == _NUMBER.size
-    if prefix == b"n":
-        return not rest and len(row) == HORIZON_FIELDS.size
     return _is_message(prefix, rest, row)
 
 
 def _is_message(prefix: bytes, rest: bytes, row: bytes) -> bool:
-    if prefix == b"w":
+    if prefix in (b"w", b"Q"):
         replication_pb2.EventualWrite.FromString(row)
         return len(rest) == _NUMBER.size
     if prefix == b"v":

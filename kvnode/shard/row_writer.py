@@ -10,6 +10,7 @@ from typing import Final
 import xxhash
 
 from kvnode import rules
+from kvnode.codec.messages import CollectCommand
 from kvnode.shard.budget import Budget, write_cost
 from kvnode.shard.evaluate import Write as StrongWrite
 from kvnode.shard.event_buffer import EventBuffer
@@ -89,9 +90,10 @@ class RowWriter:
             old,
             revision=index,
             hlc=old.hlc + 1,
-            strong_index=old.strong_index,
+            strong_index=old.strong_revision,
             node=old.node,
             incarnation=old.incarnation,
+            order=old.order,
         )
 
     def write(
@@ -107,6 +109,7 @@ class RowWriter:
         incarnation: int = 0,
         expires: int = 0,
         lease: int = 0,
+        order: bytes = b"",
     ) -> None:
         """Replace the key's version `old`. The keyword arguments are fields of the new `Version`."""
         existed = old is not None and old.value is not None
@@ -125,6 +128,7 @@ class RowWriter:
                 incarnation=incarnation,
                 expires=expires,
                 lease=lease,
+                order=order,
             )
         else:
             new = Version(
@@ -138,6 +142,7 @@ class RowWriter:
                 incarnation=incarnation,
                 expires=expires,
                 lease=lease,
+                order=order,
             )
             row = self._record_change(keyspace, key, new, old if existed else None)
         self._store(key, row, old, value is None, max(revision, strong_index), expires, lease)
@@ -162,6 +167,16 @@ class RowWriter:
         """Store a version whose keyspace fields are already set."""
         is_delete = version.value is None
         self._store(key, row_of(version), old, is_delete, version.revision, version.expires, version.lease)
+
+    def set_order(self, key: bytes, version: Version, order: bytes, is_archived: bool) -> None:
+        """Change only the `order` of a key's version or archived tombstone. Readers notice nothing."""
+        version.order = order
+        self._rows.meter.total += write_cost(key, 0, version)
+        if is_archived:
+            self._rows.archive.put(key, version)
+        else:
+            self._rows.table.put(DATA + key, row_of(version))
+        self.mix(key + order)
 
     def _store(
         self,
@@ -188,10 +203,12 @@ class RowWriter:
             rows.table.put(tombstone, b"")
         self.mix(key + row)
 
-    def collect(self, horizon: Index) -> None:
-        """Remove the tombstones up to the index `horizon`, or as many as one step of work allows."""
+    def collect(self, command: CollectCommand) -> None:
+        """Archive and forget the command's tombstones, or as many as one step of work allows."""
+        horizon = command.horizon
         rows = self._rows
         budget = Budget(rows.meter, rules.STEP_WORK_MAX)
+        rows.archive.forget(command.forget, command.limit, Budget(rows.meter, rules.STEP_WORK_MAX // 2))
         place: Index = 0
         for row_key, _ in list(islice(rows.tombstone_rows(horizon), rules.STEP_WORK_MAX + 1)):
             if budget.left < 0:  # The next entry continues at this threshold.
@@ -205,5 +222,7 @@ class RowWriter:
             version = rows.version(key)
             if version is not None and version.value is None and version.effective_index == place:
                 rows.table.delete(DATA + key)
+                rows.archive.add(key, version, command.forget)
                 self.mix(key)
         rows.gc_threshold = max(rows.gc_threshold, horizon)
+        self.mix(_U64.pack(rows.archive.forgotten) + _U64.pack(rows.archive.count))

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
-from itertools import islice
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from kvnode import rules
@@ -14,6 +13,7 @@ from kvnode.shard.expiry import Expiry
 from kvnode.shard.keyspace.history import Keyspaces
 from kvnode.shard.placement import Table
 from kvnode.shard.row_layout import ALLOWANCE, DATA, TOMBSTONE, after_prefix
+from kvnode.shard.tombstone_archive import TombstoneArchive
 from kvnode.shard.version import Version, decode_version, is_tombstone
 from kvnode.types import Index
 
@@ -48,6 +48,7 @@ class Rows:
 
         While this is set, nothing is read, applied or flushed. Only a snapshot clears it.
         """
+        self.archive = TombstoneArchive(self.table, self.meter)
         self.expiry = Expiry(self.table)
         allowance = self.table.get(ALLOWANCE)
         self.space = SpaceAllowance(_U64.unpack(allowance)[0] if allowance else 0)
@@ -55,6 +56,7 @@ class Rows:
 
     def before_freeze(self) -> None:
         """Write the in-memory state of the indexes to the table."""
+        self.archive.before_freeze()
         self.expiry.before_freeze()
         self.keyspaces.before_freeze()
         if self.space.total:
@@ -90,7 +92,7 @@ class Rows:
         """
         self._check_not_corrupt()
         if self.tombstones * _TOMBSTONE_COST > budget or self.table.is_flushing:
-            return self._count_by_rows(start, end, budget)
+            return self.count_by_rows(start, end, budget, is_tombstone)
         count, rest = self.table.count(
             DATA + start, after_prefix(DATA) if end is None else DATA + end, budget
         )
@@ -110,14 +112,16 @@ class Rows:
                     count += 1
         return count
 
-    def _count_by_rows(self, start: bytes, end: bytes | None, budget: int) -> tuple[int, bytes | None]:
-        """Count like `count`, but in a single scan, so that the store may change meanwhile."""
+    def count_by_rows(
+        self, start: bytes, end: bytes | None, budget: int, is_absent: Callable[[bytes], bool]
+    ) -> tuple[int, bytes | None]:
+        """Count the rows for which `is_absent` is False, in one scan during which the store may change."""
         count = 0
         for key, row in self.scan_rows(start, end, False):
             if budget <= 0:
                 return count, key[1:]
             budget -= _ROW_COST * rules.scan_cost(key) + len(row) // 1024
-            if not is_tombstone(row):
+            if not is_absent(row):
                 count += 1
         return count, None
 
@@ -146,10 +150,3 @@ class Rows:
             if count <= 0:
                 break
         return horizon
-
-    def tombstone_bytes(self) -> int:
-        """Estimate the size of all tombstones from the oldest ones. Each has two rows with its key."""
-        if not self.tombstones:
-            return 0
-        sizes = [len(row_key) for row_key, _ in islice(self.tombstone_rows(self.index), 64)]
-        return self.tombstones * 2 * (sum(sizes) // max(1, len(sizes)) + 32)

@@ -87,6 +87,7 @@ class Sequencer:
             limits.SEQUENCE_ENTRY_SIZE_BYTES_MAX,
             room_bytes,
             self._work_of,
+            now,
         )
         if writes:
             if room is not None:

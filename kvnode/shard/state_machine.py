@@ -107,6 +107,8 @@ class StateMachine:
         sequenced = Watermarks() if meta is None else decode_watermarks(meta[META_FIELDS.size :])
         self.applied: Index = applied
         self.applied_term: Term = term
+        self.announced: Index = applied
+        """An index that this replica's disk shows to be committed (`shard.gc`). It is not replicated."""
         self.events.reset(self.applied)
         history = self.table.get(HISTORY)
         self.generation: Hlc = _U64.unpack(history)[0] if history else 0
@@ -257,7 +259,7 @@ class StateMachine:
             return self._put_or_delete_key(index, now, command.delete.key, None, command.delete.if_revision)
         if command.sequence is not None:
             writes = [write_of(write) for write in command.sequence.writes]
-            return self.eventual.sequence_all(index, now, writes)
+            return self.eventual.sequence_all(index, self._term, now, writes)
         if command.transact is not None:
             return self._on_transact(index, now, command.transact, command.request)
         if command.prepare is not None:
@@ -304,7 +306,9 @@ class StateMachine:
     def _on_collect(self, command: CollectCommand) -> None:
         if command.responses:
             self.clients.discard_responses()
-        self._writer.collect(command.horizon)
+        self.announced = max(self.announced, command.committed)
+        self.eventual.quarantine.discard(command.discard_quarantined)
+        self._writer.collect(command)
 
     # ---- strong writes -------------------------------------------------------------------------------------
 

@@ -8,7 +8,6 @@ from librt.strings import BytesWriter, read_i64_be, write_i64_be
 
 from kvnode.codec.protobuf import signed, unsigned
 from kvnode.errors import Corrupt
-from kvnode.protocol.eventual.conflict import Current, Stamp
 from kvnode.types import Hlc, Index, NodeName, Value
 
 _HEADER_SIZE: Final = 50
@@ -18,6 +17,8 @@ _EXPIRES: Final = 2
 _LEASED: Final = 4
 _IN_KEYSPACE: Final = 8
 """The row has three more integers after the origin's name: its revisions and its lease in a keyspace."""
+_ORDERED: Final = 16
+"""The origin's name is directly followed by a length of two bytes and a `WriteOrder`."""
 
 
 class Version(Value):
@@ -33,6 +34,7 @@ class Version(Value):
         "keyspace_revision",
         "lease",
         "node",
+        "order",
         "revision",
         "strong_index",
         "value",
@@ -52,6 +54,7 @@ class Version(Value):
         incarnation: int = 0,
         expires: int = 0,
         lease: int = 0,
+        order: bytes = b"",
     ) -> None:
         self.revision = revision
         """The log index of the last write. For a cross-shard transaction, the index of this shard's vote."""
@@ -61,7 +64,10 @@ class Version(Value):
         """The number of writes since the key was created."""
         self.hlc = hlc
         self.strong_index = strong_index
-        """The log index of the entry at which the last strong write took effect."""
+        """The log index of the entry at which a strong write took effect.
+
+        An eventual write or an expiry keeps the `strong_revision` of the version before it.
+        """
         self.node = node
         """The origin node of an eventual write. Empty for a strong write."""
         self.incarnation = incarnation
@@ -71,6 +77,8 @@ class Version(Value):
         """The lease time in milliseconds at which the key expires, or 0 if it has no TTL."""
         self.lease = lease
         """The lease that the key is attached to, or 0."""
+        self.order = order
+        """An encoded `WriteOrder`, or empty if the key has had no eventual write since a strong one."""
         self.keyspace_revision = 0
         """The keyspace's revision of the last write, or 0 if the key is not in a keyspace."""
         self.keyspace_create_revision = 0
@@ -92,6 +100,7 @@ class Version(Value):
             self.keyspace_revision,
             self.keyspace_create_revision,
             self.keyspace_lease,
+            self.order,
         )
 
     @property
@@ -100,9 +109,9 @@ class Version(Value):
         return max(self.revision, self.strong_index)
 
     @property
-    def current(self) -> Current:
-        """The fields that `resolve_conflict` compares an eventual write against."""
-        return Current(Stamp(self.hlc, self.node, self.incarnation), self.revision, self.strong_index)
+    def strong_revision(self) -> Index:
+        """The revision of the key's last strong write, which is the index that its client has learned."""
+        return min(self.revision, self.strong_index)
 
 
 def encode_version(
@@ -120,15 +129,17 @@ def encode_version(
     keyspace_revision: int = 0,
     keyspace_create_revision: int = 0,
     keyspace_lease: int = 0,
+    order: bytes = b"",
 ) -> bytes:
     """Encode a version's fields as a row.
 
-    It has a 50-byte header, the origin's name, the keyspace's fields, the expiry or lease, and the value.
+    It has a 50-byte header, the origin's name, the order, the keyspace's fields, the expiry or lease, and the
+    value.
     """
     out = BytesWriter()
     name = node.encode() if node else b""
     flags = _TOMBSTONE if value is None else _LEASED if lease else _EXPIRES if expires else 0
-    out.append(flags | _IN_KEYSPACE if keyspace_revision else flags)
+    out.append(flags | (_IN_KEYSPACE if keyspace_revision else 0) | (_ORDERED if len(order) else 0))
     write_i64_be(out, signed(revision))
     write_i64_be(out, signed(create_revision))
     write_i64_be(out, signed(version))
@@ -137,6 +148,10 @@ def encode_version(
     write_i64_be(out, signed(incarnation))
     out.append(len(name))
     out.write(name)
+    if len(order):
+        out.append(len(order) >> 8)
+        out.append(len(order) & 0xFF)
+        out.write(order)
     if keyspace_revision:
         write_i64_be(out, keyspace_revision)
         write_i64_be(out, keyspace_create_revision)
@@ -164,6 +179,7 @@ def row_of(v: Version) -> bytes:
         keyspace_revision=v.keyspace_revision,
         keyspace_create_revision=v.keyspace_create_revision,
         keyspace_lease=v.keyspace_lease,
+        order=v.order,
     )
 
 
@@ -182,6 +198,11 @@ def decode_version(row: bytes) -> Version:
         node = row[_HEADER_SIZE:begin].decode() if node_size else ""
     except UnicodeDecodeError as error:
         raise Corrupt(f"a version of {len(row)} bytes has an origin name that is not valid UTF-8") from error
+    order = b""
+    if flags & _ORDERED and begin + 2 < (order_end := _order_end(row, begin)) <= len(row):
+        flags -= _ORDERED
+        order = row[begin + 2 : order_end]
+        begin = order_end
     keyspace_at = 0
     if flags & _IN_KEYSPACE and len(row) >= begin + 24 and _at(row, begin):
         flags -= _IN_KEYSPACE
@@ -204,6 +225,7 @@ def decode_version(row: bytes) -> Version:
     version.incarnation = _at(row, 41)
     version.expires = expires
     version.lease = lease
+    version.order = order
     if keyspace_at:
         version.keyspace_revision = read_i64_be(row, keyspace_at)
         version.keyspace_create_revision = read_i64_be(row, keyspace_at + 8)
@@ -211,15 +233,21 @@ def decode_version(row: bytes) -> Version:
     return version
 
 
+def _order_end(row: bytes, begin: int) -> int:
+    return begin + 2 + ((row[begin] << 8 | row[begin + 1]) if begin + 2 <= len(row) else 0)
+
+
 def _at(row: bytes, offset: int) -> int:
     return unsigned(read_i64_be(row, offset))
 
 
 def plain_value(row: bytes) -> bytes | None:
-    """Return the value of a row, or None if the row has any flag or is malformed."""
-    if len(row) < _HEADER_SIZE or row[0]:
+    """Return the value of a row, or None if it has none, expires, is in a keyspace or is malformed."""
+    if len(row) < _HEADER_SIZE or row[0] & ~_ORDERED:
         return None
     begin = _HEADER_SIZE + row[_HEADER_SIZE - 1]
+    if row[0]:
+        begin = _order_end(row, begin)
     return row[begin:] if begin <= len(row) else None
 
 

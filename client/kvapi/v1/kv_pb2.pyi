@@ -199,7 +199,7 @@ class RequestId(_message.Message):
     def __init__(self, session: _Optional[bytes] = ..., sequence: _Optional[int] = ..., acknowledged: _Optional[int] = ..., started: _Optional[int] = ..., owner: _Optional[int] = ..., keys_digest: _Optional[int] = ...) -> None: ...
 
 class PutRequest(_message.Message):
-    __slots__ = ("key", "value", "consistency", "key_text", "value_text", "text", "if_revision", "acks", "session", "request", "lease", "ttl_ms", "sequential", "keep_ttl", "keep_value", "extend_only", "new_lease")
+    __slots__ = ("key", "value", "consistency", "key_text", "value_text", "text", "if_revision", "acks", "session", "request", "lease", "ttl_ms", "sequential", "keep_ttl", "keep_value", "extend_only", "new_lease", "seen")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
@@ -217,6 +217,7 @@ class PutRequest(_message.Message):
     KEEP_VALUE_FIELD_NUMBER: _ClassVar[int]
     EXTEND_ONLY_FIELD_NUMBER: _ClassVar[int]
     NEW_LEASE_FIELD_NUMBER: _ClassVar[int]
+    SEEN_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     value: bytes
     consistency: Consistency
@@ -234,7 +235,8 @@ class PutRequest(_message.Message):
     keep_value: bool
     extend_only: bool
     new_lease: NewLease
-    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key_text: _Optional[str] = ..., value_text: _Optional[str] = ..., text: bool = ..., if_revision: _Optional[int] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., lease: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., sequential: bool = ..., keep_ttl: bool = ..., keep_value: bool = ..., extend_only: bool = ..., new_lease: _Optional[_Union[NewLease, _Mapping]] = ...) -> None: ...
+    seen: SessionPosition
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key_text: _Optional[str] = ..., value_text: _Optional[str] = ..., text: bool = ..., if_revision: _Optional[int] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., lease: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., sequential: bool = ..., keep_ttl: bool = ..., keep_value: bool = ..., extend_only: bool = ..., new_lease: _Optional[_Union[NewLease, _Mapping]] = ..., seen: _Optional[_Union[SessionPosition, _Mapping]] = ...) -> None: ...
 
 class NewLease(_message.Message):
     __slots__ = ("ttl_ms", "owner")
@@ -325,7 +327,7 @@ class GetResponse(_message.Message):
     def __init__(self, found: bool = ..., value: _Optional[bytes] = ..., revision: _Optional[int] = ..., create_revision: _Optional[int] = ..., version: _Optional[int] = ..., hlc: _Optional[int] = ..., tentative: bool = ..., key_text: _Optional[str] = ..., value_text: _Optional[str] = ..., ttl_ms: _Optional[int] = ..., lease: _Optional[int] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class DeleteRequest(_message.Message):
-    __slots__ = ("key", "consistency", "key_text", "text", "if_revision", "acks", "session", "request", "previous")
+    __slots__ = ("key", "consistency", "key_text", "text", "if_revision", "acks", "session", "request", "previous", "seen")
     KEY_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
     KEY_TEXT_FIELD_NUMBER: _ClassVar[int]
@@ -335,6 +337,7 @@ class DeleteRequest(_message.Message):
     SESSION_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     PREVIOUS_FIELD_NUMBER: _ClassVar[int]
+    SEEN_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     consistency: Consistency
     key_text: str
@@ -344,7 +347,8 @@ class DeleteRequest(_message.Message):
     session: bytes
     request: RequestId
     previous: bool
-    def __init__(self, key: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key_text: _Optional[str] = ..., text: bool = ..., if_revision: _Optional[int] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., previous: bool = ...) -> None: ...
+    seen: SessionPosition
+    def __init__(self, key: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key_text: _Optional[str] = ..., text: bool = ..., if_revision: _Optional[int] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., previous: bool = ..., seen: _Optional[_Union[SessionPosition, _Mapping]] = ...) -> None: ...
 
 class DeleteResponse(_message.Message):
     __slots__ = ("found", "revision", "operation_id", "acks", "previous", "served")
@@ -391,7 +395,7 @@ class DeletePrefixResponse(_message.Message):
     def __init__(self, deleted: _Optional[int] = ..., next_page_token: _Optional[bytes] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class IncrementRequest(_message.Message):
-    __slots__ = ("key", "key_text", "by", "min", "max", "consistency", "acks", "session", "request", "ttl_ms", "keep_ttl")
+    __slots__ = ("key", "key_text", "by", "min", "max", "consistency", "acks", "session", "request", "ttl_ms", "keep_ttl", "seen")
     KEY_FIELD_NUMBER: _ClassVar[int]
     KEY_TEXT_FIELD_NUMBER: _ClassVar[int]
     BY_FIELD_NUMBER: _ClassVar[int]
@@ -403,6 +407,7 @@ class IncrementRequest(_message.Message):
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     KEEP_TTL_FIELD_NUMBER: _ClassVar[int]
+    SEEN_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     key_text: str
     by: int
@@ -414,7 +419,8 @@ class IncrementRequest(_message.Message):
     request: RequestId
     ttl_ms: int
     keep_ttl: bool
-    def __init__(self, key: _Optional[bytes] = ..., key_text: _Optional[str] = ..., by: _Optional[int] = ..., min: _Optional[int] = ..., max: _Optional[int] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., ttl_ms: _Optional[int] = ..., keep_ttl: bool = ...) -> None: ...
+    seen: SessionPosition
+    def __init__(self, key: _Optional[bytes] = ..., key_text: _Optional[str] = ..., by: _Optional[int] = ..., min: _Optional[int] = ..., max: _Optional[int] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., ttl_ms: _Optional[int] = ..., keep_ttl: bool = ..., seen: _Optional[_Union[SessionPosition, _Mapping]] = ...) -> None: ...
 
 class IncrementResponse(_message.Message):
     __slots__ = ("value", "out_of_bounds", "revision", "operation_id", "acks", "ttl_ms", "served")

@@ -191,7 +191,7 @@ class DeletePrefixCommand(_message.Message):
     def __init__(self, prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., limit: _Optional[int] = ...) -> None: ...
 
 class EventualWrite(_message.Message):
-    __slots__ = ("node", "incarnation", "sequence", "hlc", "base", "key", "value", "deletion", "traceparent", "increment", "ttl_ms", "keep_ttl")
+    __slots__ = ("node", "incarnation", "sequence", "hlc", "base", "key", "value", "deletion", "traceparent", "increment", "ttl_ms", "keep_ttl", "committed", "received", "received_term", "after", "skipped", "replaced_by", "is_pinned", "waited_ms", "place")
     NODE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
@@ -204,6 +204,15 @@ class EventualWrite(_message.Message):
     INCREMENT_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     KEEP_TTL_FIELD_NUMBER: _ClassVar[int]
+    COMMITTED_FIELD_NUMBER: _ClassVar[int]
+    RECEIVED_FIELD_NUMBER: _ClassVar[int]
+    RECEIVED_TERM_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    SKIPPED_FIELD_NUMBER: _ClassVar[int]
+    REPLACED_BY_FIELD_NUMBER: _ClassVar[int]
+    IS_PINNED_FIELD_NUMBER: _ClassVar[int]
+    WAITED_MS_FIELD_NUMBER: _ClassVar[int]
+    PLACE_FIELD_NUMBER: _ClassVar[int]
     node: str
     incarnation: int
     sequence: int
@@ -216,7 +225,30 @@ class EventualWrite(_message.Message):
     increment: int
     ttl_ms: int
     keep_ttl: bool
-    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., sequence: _Optional[int] = ..., hlc: _Optional[int] = ..., base: _Optional[int] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., deletion: bool = ..., traceparent: _Optional[str] = ..., increment: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., keep_ttl: bool = ...) -> None: ...
+    committed: int
+    received: int
+    received_term: int
+    after: _containers.RepeatedCompositeFieldContainer[_kv_pb2.OriginPosition]
+    skipped: int
+    replaced_by: int
+    is_pinned: bool
+    waited_ms: int
+    place: int
+    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., sequence: _Optional[int] = ..., hlc: _Optional[int] = ..., base: _Optional[int] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., deletion: bool = ..., traceparent: _Optional[str] = ..., increment: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., keep_ttl: bool = ..., committed: _Optional[int] = ..., received: _Optional[int] = ..., received_term: _Optional[int] = ..., after: _Optional[_Iterable[_Union[_kv_pb2.OriginPosition, _Mapping]]] = ..., skipped: _Optional[int] = ..., replaced_by: _Optional[int] = ..., is_pinned: bool = ..., waited_ms: _Optional[int] = ..., place: _Optional[int] = ...) -> None: ...
+
+class WriteOrder(_message.Message):
+    __slots__ = ("sequence", "place", "seen", "overtaken", "overtaken_at")
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    PLACE_FIELD_NUMBER: _ClassVar[int]
+    SEEN_FIELD_NUMBER: _ClassVar[int]
+    OVERTAKEN_FIELD_NUMBER: _ClassVar[int]
+    OVERTAKEN_AT_FIELD_NUMBER: _ClassVar[int]
+    sequence: int
+    place: int
+    seen: int
+    overtaken: _containers.RepeatedCompositeFieldContainer[_kv_pb2.OriginPosition]
+    overtaken_at: int
+    def __init__(self, sequence: _Optional[int] = ..., place: _Optional[int] = ..., seen: _Optional[int] = ..., overtaken: _Optional[_Iterable[_Union[_kv_pb2.OriginPosition, _Mapping]]] = ..., overtaken_at: _Optional[int] = ...) -> None: ...
 
 class SequenceCommand(_message.Message):
     __slots__ = ("writes",)
@@ -225,12 +257,20 @@ class SequenceCommand(_message.Message):
     def __init__(self, writes: _Optional[_Iterable[_Union[EventualWrite, _Mapping]]] = ...) -> None: ...
 
 class CollectCommand(_message.Message):
-    __slots__ = ("horizon", "responses")
+    __slots__ = ("horizon", "responses", "forget", "limit", "committed", "discard_quarantined")
     HORIZON_FIELD_NUMBER: _ClassVar[int]
     RESPONSES_FIELD_NUMBER: _ClassVar[int]
+    FORGET_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    COMMITTED_FIELD_NUMBER: _ClassVar[int]
+    DISCARD_QUARANTINED_FIELD_NUMBER: _ClassVar[int]
     horizon: int
     responses: bool
-    def __init__(self, horizon: _Optional[int] = ..., responses: bool = ...) -> None: ...
+    forget: int
+    limit: int
+    committed: int
+    discard_quarantined: int
+    def __init__(self, horizon: _Optional[int] = ..., responses: bool = ..., forget: _Optional[int] = ..., limit: _Optional[int] = ..., committed: _Optional[int] = ..., discard_quarantined: _Optional[int] = ...) -> None: ...
 
 class RetireCommand(_message.Message):
     __slots__ = ("node", "incarnation")

@@ -14,7 +14,7 @@ from kvclient._async.put_leases import set_lease_ids
 from kvclient._lease_requests import LeaseHandle, expiring
 from kvclient._namespace import Namespace
 from kvclient._requests import Call, consistency_of
-from kvclient._write_order import RecentWrites, rounds_of
+from kvclient._write_order import rounds_of
 from kvclient.errors import DeadlineExceeded, KvError, Overloaded, QueueTimeout, Unavailable
 from kvclient.types import (
     Consistency,
@@ -238,7 +238,6 @@ class AsyncBatch:
         if len(rounds) == 1:
             return await self._execute_many(self._calls, timeout)
         deadline = None if timeout is None else time.monotonic() + requests.timeout_seconds(timeout)
-        recent = RecentWrites()
         timed_out: dict[bytes | None, KvError] = {}
         responses: dict[int, Any | KvError] = {}
         for indexes in rounds:
@@ -253,9 +252,7 @@ class AsyncBatch:
             if not sent:
                 continue
             calls = list(sent.values())
-            recent.attach(calls)
             outcomes = await self._execute_many(calls, left)
-            recent.on_results(calls, outcomes)
             responses.update(zip(sent, outcomes, strict=True))
             for call, outcome in zip(calls, outcomes, strict=True):
                 if call.method.is_write and _has_timed_out(outcome):

@@ -25,6 +25,7 @@ from kvclient._backend.channels import process_lock
 from kvclient._metrics import DurationMetric
 from kvclient._requests import Call, timeout_seconds
 from kvclient._routing import Router
+from kvclient._session import ClientSeen
 from kvclient._tracing import Tracing
 from kvclient.errors import KvError
 from kvclient.types import Duration
@@ -46,6 +47,7 @@ class ClientContext:
         self.is_closed = False
         self._tracing = tracing
         self._durations = durations
+        self.seen = ClientSeen(_backend.Mutex())
         self._reset()
 
     def _reset(self) -> None:
@@ -54,7 +56,7 @@ class ClientContext:
         self.mutex = _backend.Mutex()
         """Guards the local state of the client's lock objects."""
         self.timers = _backend.TimerWheel()
-        self.executor = Executor(self.uri, self.router, self._tracing, self._durations, self.rng)
+        self.executor = Executor(self.uri, self.router, self.seen, self._tracing, self._durations, self.rng)
         self.streams = WatchStreams(self.uri, self.router, self.executor.topology, binding, self.rng)
         new_pool = partial(ConnectionPool, self.uri, self.router.health)
         self.keepalive = LeaseKeepAlive(self.uri, binding, new_pool, self.rng)
@@ -89,6 +91,7 @@ class ClientContext:
                     _inherited.append(dict(vars(self)))
                     # All children would otherwise choose the same transaction ids and backoffs.
                     self.rng.seed()
+                    self.seen = ClientSeen(_backend.Mutex(), self.seen)
                     self._reset()
 
     def until(self, timeout: Duration | None) -> float:

@@ -123,7 +123,7 @@ class Subscription(ABC):
                 # The garbage collector runs on any thread, so the removal waits for the next step.
                 remove = partial(self._streams.remove, self._shard_watches.values())
                 on_collected = partial(self._streams.defer, remove)
-                sink = _WeakSink(self._on_response, self._on_error, on_collected, self._changed)
+                sink = _WeakSink(self._receive, self._on_error, on_collected, self._changed)
                 for shard in shards:
                     self._shard_watches[shard] = self._streams.multiplexer.add(
                         request, shard, CREDIT // len(shards), sink
@@ -163,6 +163,10 @@ class Subscription(ABC):
     def _denial_grace_s(self) -> float:
         """Return the seconds for which rejected credentials are retried. Only files can be replaced."""
         return 0.0 if self._context.uri.credentials.directory is None else DENIAL_GRACE_S
+
+    def _receive(self, response: kv_pb2.WatchResponse) -> None:
+        self._context.seen.on_served(response.served)
+        self._on_response(response)
 
     @abstractmethod
     def _on_response(self, response: kv_pb2.WatchResponse) -> None:

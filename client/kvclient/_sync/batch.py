@@ -15,7 +15,7 @@ from kvclient._lease_requests import LeaseHandle, expiring
 from kvclient._namespace import Namespace
 from kvclient._requests import Call, consistency_of
 from kvclient._sync.put_leases import set_lease_ids
-from kvclient._write_order import RecentWrites, rounds_of
+from kvclient._write_order import rounds_of
 from kvclient.errors import DeadlineExceeded, KvError, Overloaded, QueueTimeout, Unavailable
 from kvclient.types import (
     Consistency,
@@ -239,7 +239,6 @@ class Batch:
         if len(rounds) == 1:
             return self._execute_many(self._calls, timeout)
         deadline = None if timeout is None else time.monotonic() + requests.timeout_seconds(timeout)
-        recent = RecentWrites()
         timed_out: dict[bytes | None, KvError] = {}
         responses: dict[int, Any | KvError] = {}
         for indexes in rounds:
@@ -254,9 +253,7 @@ class Batch:
             if not sent:
                 continue
             calls = list(sent.values())
-            recent.attach(calls)
             outcomes = self._execute_many(calls, left)
-            recent.on_results(calls, outcomes)
             responses.update(zip(sent, outcomes, strict=True))
             for call, outcome in zip(calls, outcomes, strict=True):
                 if call.method.is_write and _has_timed_out(outcome):

@@ -8,7 +8,7 @@ from typing import Any
 
 from kvclient._backend import sync as _backend
 from kvclient._requests import Call, delete_call, delete_prefix_call, invalid, quoted
-from kvclient._write_order import RecentWrites, last_puts
+from kvclient._write_order import last_puts
 from kvclient.errors import KvError
 from kvclient.types import Consistency, Duration, KeyValue, RangePage
 
@@ -24,14 +24,11 @@ def put_many(
 ) -> int:
     """Write `items` and return their number. Raise the first failed item's error, with its `position`."""
     written = 0
-    recent = RecentWrites()
     try:
         for calls, failure in _batches(items, encode):
             last = last_puts(calls)
             sent = list(last.values())
-            recent.attach(sent)
             results = execute_many(sent, timeout)
-            recent.on_results(sent, results)
             # A replaced item shares the outcome of the last item of its key, so `position` never skips it.
             outcomes = dict(zip(last, results, strict=True))
             for call in calls:

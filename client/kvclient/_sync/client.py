@@ -101,14 +101,18 @@ class Client(Keyspace):
         if self.prefix == self._context.uri.namespace:
             self._context.close()
 
-    def session(self, token: bytes = b"") -> Session:
+    def session(self, token: bytes | str | None = None) -> Session:
         """Create a session, whose reads see its own writes and never go back in time.
 
         Args:
-            token: The `token` of another session or the `resume_token` of a watch, to continue from there.
+            token: The `token` or `token_text` of another session, or the `resume_token` of a watch, to
+                continue from there. None or an empty token starts a new session.
 
         Returns:
             The session. It need not be closed.
+
+        Raises:
+            SessionInvalid: The token is malformed.
         """
         return Session(self._context, self._namespace, token)
 

@@ -27,6 +27,7 @@ from kvclient._metrics import DurationMetric
 from kvclient._request_ids import RequestIds
 from kvclient._requests import GET, LOCATE, OPERATION, RANGE, TXN, TXN_READ_ONLY, Call
 from kvclient._routing import Router
+from kvclient._session import ClientSeen
 from kvclient._statistics import Counters
 from kvclient._sync.connection import Connection
 from kvclient._sync.limiter import Limiter
@@ -34,6 +35,7 @@ from kvclient._sync.pool import DEGRADED_REPLACE_AFTER_S, ConnectionPool
 from kvclient._sync.topology import TopologyFetcher
 from kvclient._tracing import Tracing
 from kvclient.errors import ClientClosed, KvError, RequestIdExpired, Unavailable
+from kvclient.types import Consistency
 from kvclient.uri import ClusterUri
 from kvcommon.status import CONNECT_FAILED
 
@@ -49,9 +51,16 @@ class Executor:
     """
 
     def __init__(
-        self, uri: ClusterUri, router: Router, tracing: Tracing, durations: DurationMetric, rng: random.Random
+        self,
+        uri: ClusterUri,
+        router: Router,
+        seen: ClientSeen,
+        tracing: Tracing,
+        durations: DurationMetric,
+        rng: random.Random,
     ) -> None:
         self._router = router
+        self._seen = seen
         self._tracing = tracing
         self._durations = durations
         self._rng = rng
@@ -133,9 +142,7 @@ class Executor:
         if pool.retired or pool.slow_link_until:
             pool.tidy()
         try:
-            for call in calls:
-                if call.executes_once:
-                    self.request_ids.begin(call)
+            self._begin(calls)
             pending = calls
             attempt = 1
             while True:
@@ -168,6 +175,14 @@ class Executor:
             for call in calls:
                 if call.executes_once:
                     self.request_ids.end(call)
+
+    def _begin(self, calls: Sequence[Call]) -> None:
+        """Give each strong write its request id, and each eventual write what this client has seen."""
+        for call in calls:
+            if call.executes_once:
+                self.request_ids.begin(call)
+            elif call.method.is_write and call.consistency is Consistency.EVENTUAL:
+                self._seen.fill(call.request.seen, self._router.shard_for(call) or 0)
 
     def _start_attempt(self, calls: Sequence[Call], attempt: int, now: float, is_batch: bool) -> None:
         """Set the node and the deadline of each call's attempt, and probe the failed nodes that are due."""
@@ -230,13 +245,17 @@ class Executor:
         if method is TXN or method is TXN_READ_ONLY:
             for served in response.served:
                 self._on_served(served, call.node, pool)
-        elif not (method is RANGE or method is OPERATION or method is LOCATE or method is LEASES):
+        elif method is RANGE:
+            for served in response.served:
+                self._seen.on_served(served)
+        elif not (method is OPERATION or method is LOCATE or method is LEASES):
             self._on_served(response.served, call.node, pool)
         call.result = response
         self.counters.count(call, None)
 
     def _on_served(self, served: kv_pb2.Served, node: str, pool: ConnectionPool) -> None:
         self.request_ids.on_clock(served.hlc)
+        self._seen.on_served(served)
         if served.degraded:
             self._router.on_degraded(served.node, time.monotonic())
             if self._router.may_be_balancer(node):

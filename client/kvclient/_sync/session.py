@@ -9,22 +9,13 @@ from typing import Any
 from kvapi.v1 import kv_pb2
 from kvclient._backend import sync as _backend
 from kvclient._namespace import ROOT, Namespace
-from kvclient._requests import OPERATION, RANGE, TXN, TXN_READ_ONLY, Call, token_bytes
-from kvclient._session import SessionToken
+from kvclient._requests import OPERATION, Call
+from kvclient._session import Positions, SessionToken, positions_of, served_by, text_of
 from kvclient._session_reads import SessionReads
 from kvclient._sync.context import ClientContext
 from kvclient._sync.keyspace import Keyspace
-from kvclient.errors import DeadlineExceeded, KvError
+from kvclient.errors import KvError
 from kvclient.types import Consistency, Duration
-
-CONCURRENT_MAX = 64
-"""The operations of one session in flight. Each can add a part to the token, whose size is limited."""
-
-
-class _Locks:
-    def __init__(self) -> None:
-        self.mutex = _backend.Mutex()
-        self.slots = _backend.Semaphore(CONCURRENT_MAX)
 
 
 class Session(Keyspace):
@@ -42,77 +33,63 @@ class Session(Keyspace):
     _default_read = Consistency.SESSION
 
     def __init__(  # noqa: DOC101, DOC103
-        self, context: ClientContext, namespace: Namespace = ROOT, token: bytes = b""
+        self, context: ClientContext, namespace: Namespace = ROOT, token: bytes | str | None = None
     ) -> None:
         super().__init__(context, namespace)
-        token = token_bytes("token", token)
-        self._token = SessionToken(token)
-        self._reads = SessionReads(token)
-        self._locks: dict[int, _Locks] = {}
+        positions = positions_of(token)
+        self._token = SessionToken(positions)
+        self._reads = SessionReads(positions)
+        self._mutexes: dict[int, Any] = {}
 
     @property
     def token(self) -> bytes:
         """An opaque token for all that the session has seen. `kv.session(token)` continues in any process."""
-        with self._process_locks().mutex:
+        with self._mutex():
             return self._token.current() + self._reads.oldest_token()
 
-    def _process_locks(self) -> _Locks:
-        """Return this process's locks. Inherited ones may be held by threads that a forked child lacks."""
+    @property
+    def token_text(self) -> str:
+        """The token as text that is safe in a cookie, a header or a URL. `kv.session` accepts it too."""
+        return text_of(self.token)
+
+    def _mutex(self) -> Any:
+        """Return this process's mutex. An inherited one may be held by a thread that a forked child lacks."""
         pid = os.getpid()
-        return self._locks.get(pid) or self._locks.setdefault(pid, _Locks())
+        return self._mutexes.get(pid) or self._mutexes.setdefault(pid, _backend.Mutex())
 
     def _watch_token(self, request: kv_pb2.WatchRequest) -> bytes:
-        with self._process_locks().mutex:
+        with self._mutex():
             token = self._token.current()
             return token if request.snapshot else self._reads.watch_token(token, request)
 
     def _execute(self, call: Call, timeout: Duration | None) -> Any:
-        until = self._context.until(timeout)
-        slots = self._process_locks().slots
-        if not slots.acquire(until):
-            raise DeadlineExceeded(
-                f"timed out behind {CONCURRENT_MAX} operations of this session that are in flight",
-                key=call.key,
-            )
-        try:
-            sent = self._attach_token(call)
-            response = self._context.executor.execute(call, until)
-            self._on_response(call, sent, response)
-            return response
-        finally:
-            slots.release()
+        if call.method is OPERATION:
+            return self._context.execute(call, timeout)
+        sent = self._attach_token([call])
+        response = self._context.execute(call, timeout)
+        self._on_response(call, sent, response)
+        return response
 
     def _execute_many(self, calls: list[Call], timeout: Duration | None) -> list[Any | KvError]:
-        until = self._context.until(timeout)
-        results: list[Any | KvError] = []
-        for first in range(0, len(calls), CONCURRENT_MAX):
-            chunk = calls[first : first + CONCURRENT_MAX]
-            sent = [self._attach_token(call) for call in chunk]
-            outcomes = self._context.executor.execute_batch(chunk, until)
-            for call, parts, outcome in zip(chunk, sent, outcomes, strict=True):
-                if not isinstance(outcome, KvError):
-                    self._on_response(call, parts, outcome)
-            results += outcomes
-        return results
+        sent = self._attach_token(calls)
+        try:
+            return self._context.execute_many(calls, timeout)
+        finally:
+            for call in calls:
+                if call.result is not None and not isinstance(call.result, KvError):
+                    self._on_response(call, sent, call.result)
 
-    def _attach_token(self, call: Call) -> tuple[bytes, ...]:
-        """Put the session token into the request, and return the parts that it consists of."""
-        if call.method is OPERATION:
-            return ()
-        with self._process_locks().mutex:
-            parts = self._token.parts()
-        call.request.session = b"".join(parts)
-        return parts
+    def _attach_token(self, calls: list[Call]) -> Positions:
+        """Put the session token into the requests, and return its positions."""
+        with self._mutex():
+            sent = self._token.positions
+            token = self._token.current()
+        for call in calls:
+            call.request.session = token
+            call.size_bytes += len(token)
+        return sent
 
-    def _on_response(self, call: Call, sent: tuple[bytes, ...], response: Any) -> None:
-        if call.method is OPERATION:
-            return
-        if call.method is RANGE:
-            served = response.served
-        elif call.method is TXN or call.method is TXN_READ_ONLY:
-            served = response.served[-1:]  # The last token covers all shards of the transaction.
-        else:
-            served = (response.served,)
-        with self._process_locks().mutex:
-            self._token.on_response(sent, [replica.session for replica in served])
+    def _on_response(self, call: Call, sent: Positions, response: Any) -> None:
+        with self._mutex():
+            self._token.on_response(sent, served_by(response))
             self._reads.record(call, response)

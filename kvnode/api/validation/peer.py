@@ -40,8 +40,6 @@ from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.replica import Replica
 from kvnode.types import NodeName, Shard
 
-NAME_SIZE_MAX: Final = 80
-"""The maximum length of a member's name, which is a node name and the number of its data directory."""
 _MEMBER_NAME: Final = re.compile(rf"{limits.NODE_NAME}({SEPARATOR}[0-9]{{1,16}})?")
 
 
@@ -172,9 +170,10 @@ class PeerValidator:
         if message.HasField("map"):
             if problem := validate_map(message.map, self._map.shards):
                 raise InvalidRequest("map", problem)
-        elif max(len(message.message.from_node), len(message.zone)) > NAME_SIZE_MAX:
+        elif max(len(message.message.from_node), len(message.zone)) > limits.MEMBER_NAME_SIZE_MAX:
             raise InvalidRequest(
-                "message.from_node", f"the node name or zone is longer than {NAME_SIZE_MAX} characters"
+                "message.from_node",
+                f"the node name or zone is longer than {limits.MEMBER_NAME_SIZE_MAX} characters",
             )
 
     def _change(self, request: members_pb2.ChangeRequest) -> None:
@@ -205,7 +204,9 @@ class PeerValidator:
             # Accept any other origin, because a former member's writes are handed off until they are in the
             # log. A removed replica also asks for the position of this node's own writes.
             is_query = not batch.writes and not batch.sequenced
-            if not 0 < len(batch.node) <= NAME_SIZE_MAX or (batch.node == self._me and not is_query):
+            if not 0 < len(batch.node) <= limits.MEMBER_NAME_SIZE_MAX or (
+                batch.node == self._me and not is_query
+            ):
                 raise InvalidRequest(
                     f"{path}.node",
                     f"{self._me} does not accept eventual writes with origin {batch.node[:64]!r} for shard "
@@ -234,6 +235,15 @@ class PeerValidator:
                 f"sequence number {write.sequence}, timestamp {write.hlc} or base {write.base} is out of "
                 "range",
             )
+        if write.skipped >= write.sequence or write.replaced_by > NUMBER_MAX or write.place:
+            raise InvalidRequest(
+                f"{path}.skipped",
+                f"pending write {write.sequence} cannot skip {write.skipped} writes for write "
+                f"{write.replaced_by}, or have the log index {write.place}",
+            )
+        names = [len(latest.node) for latest in write.after]
+        if len(names) > rules.SEEN_NODES_MAX or max(names, default=0) > limits.MEMBER_NAME_SIZE_MAX:
+            raise InvalidRequest(f"{path}.after", f"its {len(names)} names are too many or too long")
         try:
             self._check_key(batch.shard, write.key)
             kv.check_value(write.value)

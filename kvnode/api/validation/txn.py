@@ -161,6 +161,7 @@ def _check_operation(request: Request, shard_map: ShardMap) -> None:
         return
     _forbid("if_revision", not isinstance(request, IncrementRequest) and request.if_revision is not None)
     _forbid("previous", isinstance(request, DeleteRequest) and request.previous)
+    _forbid("seen", request.seen is not None)
     _forbid("acks", request.acks > 0)
     _forbid("request", request.request is not None)
     if isinstance(request, PutRequest):

@@ -1,13 +1,14 @@
 """A replica's pending eventual writes: those that it holds and has not yet applied from the log.
 
 This module numbers the replica's own writes, stores those of its peers, tracks what each peer holds, and
-chooses the writes that the leader sequences next. `resolve_conflict` decides at apply time whether a write
-takes effect.
+chooses the writes that the leader sequences next. `conflict.Register` decides at apply time whether a
+write takes effect.
 
 Invariants:
 
-- Every write of an origin up to `held` is either pending here or sequenced in the log.
-- A write is dropped only when this replica applies its log entry (docs/protocols/eventual.md).
+- Every write of an origin up to `held` is pending here, sequenced in the log, or coalesced.
+- A write is dropped only when this replica applies its log entry, or durably holds a later write that
+  overwrites it. The origin's next write then accounts for its sequence number (docs/protocols/eventual.md).
 - The leader proposes each origin's writes in order and without gaps, so one watermark per origin is enough to
   apply each write exactly once (invariant 9).
 """
@@ -15,14 +16,17 @@ Invariants:
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator
 from operator import attrgetter
 from typing import Final
 
 from kvapi.v1 import replication_pb2
-from kvnode import rules
+from kvnode import limits, rules
+from kvnode.protocol.eventual.seen import NOTHING_SEEN, Seen
 from kvnode.protocol.eventual.watermarks import EVERYTHING, Watermarks
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write, decode_write
+from kvnode.protocol.lease_clock import stalled_ms
 from kvnode.types import Change, Hlc, Index, NodeName, Origin, Seconds, Shard
 
 _SEQUENCE: Final = attrgetter("sequence")
@@ -55,6 +59,8 @@ class _Queue:
         """Every write up to this sequence number is on this node's disk or sequenced."""
         self.proposed = 0
         """On the leader, every write up to this sequence number has been proposed in this term or applied."""
+        self.needed = 0
+        """The last write that replaces a coalesced write which this replica has never held."""
         self.writes: list[_PendingWrite] = []
         self.total_bytes = 0
         """The size of all writes that the queue has ever held."""
@@ -64,29 +70,16 @@ class _Queue:
         return bisect_right(self.writes, sequence, key=_SEQUENCE)
 
 
-def _fill(
-    batch: replication_pb2.EventualBatch, queue: _Queue, after: int, writes_max: int, size_bytes_max: int
-) -> int:
-    """Add the durable writes after a sequence number to the batch, up to the limits. Return their size."""
-    first = queue.offset_after(after)
-    size_bytes = 0
-    for at in range(first, min(queue.offset_after(queue.durable), first + writes_max)):
-        write = queue.writes[at].write
-        batch.writes.add().MergeFromString(write.encode())
-        size_bytes += write.size_bytes
-        if size_bytes >= size_bytes_max:
-            break
-    return size_bytes
-
-
 class PendingWrites:
     """All pending writes of one replica, indexed by origin and by key."""
 
-    def __init__(self, shard: Shard, me: Origin, held_max: int, handoff_after: Seconds) -> None:
+    def __init__(
+        self, shard: Shard, me: Origin, held_max: int, handoff_after: Seconds, drift_max: float = 0.0
+    ) -> None:
         """Create an empty set of at most `held_max` writes.
 
         Other nodes' writes are forwarded to the peers after they have been pending for `handoff_after`
-        seconds.
+        seconds. `drift_max` is the fraction by which the monotonic clock may be fast.
         """
         self.shard = shard
         self.me = me
@@ -94,6 +87,10 @@ class PendingWrites:
         self.handoff_after = handoff_after
         self._queues: dict[Origin, _Queue] = {}
         self._by_key: dict[bytes, dict[_PendingWrite, Write]] = {}
+        self._drift_max = drift_max
+        self._overwritten: OrderedDict[_PendingWrite, int] = OrderedDict()
+        """The writes that can be coalesced, each with the sequence number of the write that overwrites it."""
+        self._overwritten_bytes = 0
         self._peer_holds: dict[tuple[NodeName, Origin], int] = {}
         self.size = 0
         self.size_bytes = 0
@@ -122,11 +119,15 @@ class PendingWrites:
         now: Seconds,
         traceparent: str = "",
         ttl: Ttl = NO_TTL,
+        seen: Seen = NOTHING_SEEN,
+        is_pinned: bool = False,
     ) -> Write:
         """Assign the next sequence number to a local client's write and store it."""
         queue = self._queue(self.me)
         self.numbered = queue.held + 1
-        write = Write(self.me, self.numbered, hlc, base, key, change, traceparent, ttl.ttl_ms, ttl.keep)
+        write = Write(
+            self.me, self.numbered, hlc, base, key, change, traceparent, ttl.ttl_ms, ttl.keep, seen, is_pinned
+        )
         self._hold(queue, write, now)
         return write
 
@@ -148,11 +149,12 @@ class PendingWrites:
         settled = max(sequenced, batch.sequenced)
         queue.held = max(queue.held, settled)
         queue.durable = max(queue.durable, settled)
+        self.coalesce(now)
         new = []
         for write in [decode_write(message.SerializeToString()) for message in batch.writes]:
             if write.sequence <= queue.held:
                 continue
-            if write.sequence > queue.held + 1 or self.is_full:
+            if not write.continues(queue.held) or self.is_full:
                 break
             growth_bytes = write.growth_bytes
             if growth_bytes and room_bytes < (1 if may_exceed else growth_bytes):
@@ -178,12 +180,15 @@ class PendingWrites:
         This replica must be empty. The effect is that of `restore`, without its work for each write.
         """
         self._by_key = former._by_key
+        self._overwritten = former._overwritten
+        self._overwritten_bytes = former._overwritten_bytes
         self.size = former.size
         self.size_bytes = former.size_bytes
         for origin, old in former._queues.items():
             if old.writes:
                 queue = self._queue(origin)
                 queue.writes = old.writes
+                queue.needed = old.needed
                 queue.total_bytes = old.total_bytes
                 queue.held = queue.durable = old.writes[-1].sequence
                 self._prove(queue, 0)
@@ -197,21 +202,77 @@ class PendingWrites:
     def _hold(self, queue: _Queue, write: Write, now: Seconds) -> None:
         held = _PendingWrite(now, write, queue.total_bytes)
         queue.total_bytes += write.size_bytes
-        if queue.proven + 1 == held.sequence:
+        if write.sequence > queue.held + 1:
+            queue.needed = max(queue.needed, write.replaced_by)
+        if write.continues(queue.proven):
             queue.proven = held.sequence
         queue.held = held.sequence
         queue.writes.append(held)
-        self._by_key.setdefault(write.key, {})[held] = write
+        same_key = self._by_key.setdefault(write.key, {})
+        if same_key:
+            self._note_overwritten(same_key, write)
+        same_key[held] = write
         self.size += 1
         self.size_bytes += write.size_bytes
+
+    def _note_overwritten(self, same_key: dict[_PendingWrite, Write], write: Write) -> None:
+        for earlier in reversed(same_key.keys()):
+            if earlier.write.origin == write.origin:
+                if write.overwrites(earlier.write):
+                    self._overwritten[earlier] = write.sequence
+                    self._overwritten_bytes += earlier.write.size_bytes
+                return
+
+    def _release(self, held: _PendingWrite) -> None:
+        """Remove a write from everything but its queue."""
+        same_key = self._by_key[held.write.key]
+        size_bytes = same_key.pop(held).size_bytes
+        if not same_key:
+            del self._by_key[held.write.key]
+        if self._overwritten_bytes and self._overwritten.pop(held, 0):
+            self._overwritten_bytes -= size_bytes
+        self.size -= 1
+        self.size_bytes -= size_bytes
+
+    def coalesce(self, now: Seconds) -> None:
+        """Drop the oldest overwritten writes while there are too many, unless the log is keeping up."""
+        while (
+            len(self._overwritten) > limits.PENDING_OVERWRITTEN_MAX
+            or self._overwritten_bytes > limits.PENDING_OVERWRITTEN_SIZE_BYTES_MAX
+        ):
+            held = next(iter(self._overwritten))
+            replaced_by = self._overwritten[held]
+            dropped = held.write
+            if now < held.since + self.handoff_after or replaced_by > self._queues[dropped.origin].durable:
+                return
+            queue = self._queues[dropped.origin]
+            at = queue.offset_after(held.sequence)
+            following = queue.writes[at]
+            write = following.write.copy()
+            write.skipped = write.sequence - dropped.sequence + dropped.skipped
+            write.replaced_by = max(write.replaced_by, dropped.replaced_by, replaced_by)
+            if following.write.continues(held.sequence):  # Otherwise a peer has reported it as sequenced.
+                following.write = write
+                self._by_key[write.key][following] = write
+            del queue.writes[at - 1]
+            self._release(held)
+
+    def _aged(self, held: _PendingWrite, now: Seconds) -> Write:
+        """Return the write with the part of its TTL that has passed on this node."""
+        waited_ms = stalled_ms(now - held.since, self._drift_max) if held.write.ttl_ms else 0
+        if not waited_ms:
+            return held.write
+        write = held.write.copy()
+        write.waited_ms = min(write.ttl_ms, write.waited_ms + waited_ms)
+        return write
 
     def _prove(self, queue: _Queue, applied: int) -> None:
         """Advance `proven` to `applied`, and then over the pending writes that follow without a gap."""
         queue.proven = max(queue.proven, applied)
-        for write in queue.writes:
-            if write.sequence != queue.proven + 1:
+        for held in queue.writes:
+            if not held.write.continues(queue.proven):
                 break
-            queue.proven = write.sequence
+            queue.proven = held.sequence
 
     def on_durable(self, origin: Origin, sequence: int) -> None:
         """Record that the origin's writes up to `sequence` are on this node's disk."""
@@ -222,6 +283,11 @@ class PendingWrites:
         """Return the sequence number up to which the origin's writes are visible: durable or applied here."""
         queue = self._queues.get(origin)
         return min(queue.proven, queue.durable) if queue else 0
+
+    def reflects(self, origin: Origin, sequence: int) -> bool:
+        """Return True if reads see the origin's writes up to `sequence`, or the ones that replace them."""
+        queue = self._queues.get(origin)
+        return queue is not None and self.visible_sequence(origin) >= max(sequence, queue.needed)
 
     def held(self, origin: Origin) -> int:
         """Return the sequence number up to which the origin's writes are pending or applied here."""
@@ -239,12 +305,8 @@ class PendingWrites:
         queue = self._queue(origin)
         count = queue.offset_after(sequence)
         for held in queue.writes[:count]:
-            same_key = self._by_key[held.write.key]
-            self.size_bytes -= same_key.pop(held).size_bytes
-            if not same_key:
-                del self._by_key[held.write.key]
+            self._release(held)
         del queue.writes[:count]
-        self.size -= count
         queue.held = max(queue.held, sequence)
         queue.durable = max(queue.durable, sequence)
         queue.proposed = max(queue.proposed, sequence)
@@ -279,13 +341,15 @@ class PendingWrites:
         held = self._by_key.get(key)
         return list(held.values()) if held else []
 
-    def at_key(self, key: bytes) -> list[Write]:
-        """Return the durable pending writes of a key.
+    def at_key(self, key: bytes, now: Seconds = 0.0) -> list[Write]:
+        """Return the durable pending writes of a key, with their TTLs as of `now`.
 
         Readers must not see a write that a crash could still lose.
         """
         held = self._by_key.get(key)
-        return [w for w in held.values() if w.sequence <= self._queues[w.origin].durable] if held else []
+        if not held:
+            return []
+        return [self._aged(h, now) for h in held if h.sequence <= self._queues[h.write.origin].durable]
 
     def pending_keys(self) -> Iterator[bytes]:
         """Return the keys that have pending writes, in arbitrary order."""
@@ -304,7 +368,7 @@ class PendingWrites:
             first = queue.offset_after(sequences.get(origin, 0))
             if first < len(queue.writes):
                 size_bytes += queue.total_bytes - queue.writes[first].offset_bytes
-        return size_bytes
+        return min(size_bytes, self.size_bytes)  # The offsets still count the coalesced writes.
 
     def _oldest_own_writes(self) -> list[Write]:
         """Return the oldest pending write of each incarnation of this node."""
@@ -313,11 +377,6 @@ class PendingWrites:
             for origin, queue in self._queues.items()
             if origin.node == self.me.node and queue.writes
         ]
-
-    @property
-    def has_own_writes(self) -> bool:
-        """True if a write that this node accepted, in any incarnation, is still pending."""
-        return bool(self._oldest_own_writes())
 
     def visible_after(self, sequences: dict[Origin, int]) -> list[Write]:
         """Return the visible pending writes above each origin's given sequence number, each origin's in
@@ -338,10 +397,12 @@ class PendingWrites:
             if queue.writes
         }
 
-    def own_floor(self, applied: Index) -> Index:
-        """Return the lowest base index of this node's own pending writes, or `applied` if there are none."""
-        bases = [write.base for write in self._oldest_own_writes()]
-        return min(bases) if bases else applied
+    def floor(self, index: Index) -> Index:
+        """Return the lowest base of any pending write, or `index` if that is lower."""
+        for queue in self._queues.values():
+            if queue.writes:
+                index = min(index, queue.writes[0].write.base)
+        return index
 
     def oldest_pending_incarnation(self) -> int:
         """Return this node's oldest incarnation with pending writes, or the current one if there are none."""
@@ -351,14 +412,20 @@ class PendingWrites:
     # ---- to peers ------------------------------------------------------------------------------------------
 
     def batches_for(
-        self, peer: NodeName, leader: NodeName, writes_max: int, size_bytes_max: int, now: Seconds
+        self,
+        peer: NodeName,
+        leader: NodeName,
+        writes_max: int,
+        size_bytes_max: int,
+        now: Seconds,
+        is_urgent: bool = False,
     ) -> list[replication_pb2.EventualBatch]:
         """Return batches of the writes that `peer` may lack.
 
         This node's own durable writes go to the leader at once. They go to every peer at once if `leader` is
         empty or a client awaits acknowledgements. Otherwise the other peers normally receive them through the
         log, so they are sent only after `handoff_after`, or after a tenth of that if the leader has not
-        confirmed them. Other nodes' writes are forwarded after `handoff_after`.
+        confirmed them. Other nodes' writes are forwarded after `handoff_after`. `is_urgent` ends all waits.
 
         The batches hold at most `writes_max` writes. The last write may exceed `size_bytes_max`.
         """
@@ -374,18 +441,38 @@ class PendingWrites:
             relayed = origin.node != self.me.node
             first = queue.writes[0]
             wait = self.handoff_after if relayed else self._own_delay(peer, leader, origin, first.sequence)
-            if now < first.since + wait:
+            if now < first.since + wait and not is_urgent:
                 continue
             if known is not None and known >= queue.durable:
                 continue
-            batch = self._empty_batch(origin, first.sequence - 1)
+            batch = self._empty_batch(origin, first.sequence - first.write.skipped - 1)
             if known is not None or not relayed:
-                size_bytes_max -= _fill(batch, queue, known or 0, writes_max, size_bytes_max)
+                size_bytes_max -= self._fill(batch, queue, known or 0, writes_max, size_bytes_max, now)
                 writes_max -= len(batch.writes)
                 if not batch.writes:
                     continue
             batches.append(batch)
         return batches
+
+    def _fill(
+        self,
+        batch: replication_pb2.EventualBatch,
+        queue: _Queue,
+        after: int,
+        writes_max: int,
+        size_bytes_max: int,
+        now: Seconds,
+    ) -> int:
+        """Add the durable writes after a sequence number to the batch, within limits. Return their size."""
+        first = queue.offset_after(after)
+        size_bytes = 0
+        for at in range(first, min(queue.offset_after(queue.durable), first + writes_max)):
+            write = self._aged(queue.writes[at], now)
+            batch.writes.add().MergeFromString(write.encode())
+            size_bytes += write.size_bytes
+            if size_bytes >= size_bytes_max:
+                break
+        return size_bytes
 
     def _own_delay(self, peer: NodeName, leader: NodeName, origin: Origin, sequence: int) -> Seconds:
         """Return the time for which this node's own write waits before it is sent to `peer`."""
@@ -451,6 +538,7 @@ class PendingWrites:
         size_bytes_max: int,
         room_bytes: int = UNLIMITED,
         work_of: Callable[[Write], int] | None = None,
+        now: Seconds = 0.0,
     ) -> list[Write]:
         """Choose the writes for the next log entry, each origin's in order and without gaps.
 
@@ -471,7 +559,7 @@ class PendingWrites:
             queue.proposed = max(queue.proposed, sequenced[origin])
             for at in range(queue.offset_after(queue.proposed), len(queue.writes)):
                 write = queue.writes[at].write
-                if write.sequence != queue.proposed + 1 or write.key in keys:
+                if not write.continues(queue.proposed) or write.key in keys:
                     break
                 growth_bytes = write.growth_bytes
                 if growth_bytes and room_bytes <= 0:
@@ -484,6 +572,6 @@ class PendingWrites:
                     return chosen
                 work += 0 if work_of is None else work_of(write)
                 keys[write.key] = None
-                chosen.append(write)
+                chosen.append(self._aged(queue.writes[at], now))
                 queue.proposed = write.sequence
         return chosen

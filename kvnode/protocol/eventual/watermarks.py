@@ -15,8 +15,8 @@ from kvnode.types import NodeName, Origin
 
 EVERYTHING: Final = 1 << 62
 """The watermark of a retired incarnation, which is higher than any sequence number."""
-_ENTRY: Final = struct.Struct(">QQB")
-"""The watermark, the incarnation, and the length of the node name that follows."""
+_ENTRY: Final = struct.Struct(">QQQB")
+"""The watermark, the result of `needed`, the incarnation, and the length of the node name that follows."""
 
 
 class Watermarks:
@@ -26,6 +26,7 @@ class Watermarks:
         self._latest: dict[Origin, int] = {}
         self._retired: dict[NodeName, int] = {}
         """The last retired incarnation of each node. All earlier ones are retired too."""
+        self._needed: dict[Origin, int] = {}
 
     def __getitem__(self, origin: Origin) -> int:
         """Return the sequence number up to which the origin's writes are sequenced."""
@@ -35,6 +36,18 @@ class Watermarks:
 
     def __setitem__(self, origin: Origin, sequence: int) -> None:
         self._latest[origin] = sequence
+
+    def needed(self, origin: Origin) -> int:
+        """Return the last write that replaces a coalesced write below the origin's watermark, or 0."""
+        return self._needed.get(origin, 0)
+
+    def on_skipped(self, origin: Origin, replaced_by: int) -> None:
+        """Record that the watermark has passed coalesced writes, which those up to `replaced_by` replace."""
+        self._needed[origin] = max(self.needed(origin), replaced_by)
+
+    def reflects(self, origin: Origin, sequence: int) -> bool:
+        """Return True if the log has the origin's writes up to `sequence`, or the ones that replace them."""
+        return self[origin] >= max(sequence, self.needed(origin))
 
     def items(self) -> Iterator[tuple[Origin, int]]:
         """Yield each origin with its watermark. Only the last retired incarnation of a node is included."""
@@ -52,36 +65,39 @@ class Watermarks:
         """Retire `last` and the earlier incarnations of its node, all of whose writes are sequenced."""
         for origin in [o for o in self._latest if o.node == last.node and o.incarnation <= last.incarnation]:
             del self._latest[origin]
+            self._needed.pop(origin, 0)
         self._retired[last.node] = max(last.incarnation, self._retired.get(last.node, 0))
 
     def encode(self) -> bytes:
         """Encode the watermarks for the end of the shard's META row."""
-        entries = ((sequence, origin.incarnation, origin.node.encode()) for origin, sequence in self.items())
-        return b"".join(
-            _ENTRY.pack(sequence, incarnation, len(name)) + name for sequence, incarnation, name in entries
-        )
+        entries: list[bytes] = []
+        for origin, sequence in self.items():
+            name = origin.node.encode()
+            entries.append(_ENTRY.pack(sequence, self.needed(origin), origin.incarnation, len(name)) + name)
+        return b"".join(entries)
 
 
 def decode_watermarks(data: bytes) -> Watermarks:
     """Decode the output of `Watermarks.encode`. Raise `ValueError` or `struct.error` if it is malformed."""
     found = Watermarks()
-    for origin, sequence in _entries(data):
+    for origin, sequence, needed in _entries(data):
         if found[origin]:
             raise ValueError(f"duplicate watermark for {origin}")
         if sequence == EVERYTHING:
             found.retire(origin)
         else:
             found[origin] = sequence
+            found.on_skipped(origin, needed)
     return found
 
 
-def _entries(data: bytes) -> Iterable[tuple[Origin, int]]:
+def _entries(data: bytes) -> Iterable[tuple[Origin, int, int]]:
     position = 0
     while position < len(data):
-        sequence, incarnation, size = _ENTRY.unpack_from(data, position)
+        sequence, needed, incarnation, size = _ENTRY.unpack_from(data, position)
         position += _ENTRY.size
         name = data[position : position + size]
         if len(name) < size:
             raise ValueError(f"the origin's name is truncated: {len(name)} of {size} bytes")
-        yield Origin(name.decode(), incarnation), sequence
+        yield Origin(name.decode(), incarnation), sequence, needed
         position += size

@@ -6,6 +6,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from kvnode.codec.messages import EventualWrite
+from kvnode.protocol.eventual.seen import NOTHING_SEEN, Seen
 from kvnode.types import Change, Hlc, Index, Origin, Value
 
 _origin: Final = lru_cache(maxsize=256)(Origin)
@@ -36,6 +37,8 @@ class Write(Value):
         traceparent: str = "",
         ttl_ms: int = 0,
         keep_ttl: bool | None = None,
+        seen: Seen = NOTHING_SEEN,
+        is_pinned: bool = False,
     ) -> None:
         self.origin = origin
         self.sequence = sequence
@@ -46,6 +49,13 @@ class Write(Value):
         self.traceparent = traceparent
         self.ttl_ms = ttl_ms
         self.keep_ttl = self.adds if keep_ttl is None else keep_ttl
+        self.seen = seen
+        self.is_pinned = is_pinned
+        # These fields change on the write's way into the log. Set them only on a `copy`.
+        self.skipped = 0
+        self.replaced_by = 0
+        self.waited_ms = 0
+        self.place: Index = 0
 
     def _fields(self) -> tuple[object, ...]:
         return (
@@ -58,7 +68,32 @@ class Write(Value):
             self.traceparent,
             self.ttl_ms,
             self.keep_ttl,
+            self.seen,
+            self.is_pinned,
+            self.skipped,
+            self.replaced_by,
+            self.waited_ms,
+            self.place,
         )
+
+    def copy(self) -> Write:
+        """Return a copy that may be modified. A flush may be reading this object on another thread."""
+        return write_of(self.to_message())
+
+    def continues(self, sequence: int) -> bool:
+        """Return True if this is the origin's next write after the sequence number."""
+        return self.sequence - self.skipped - 1 <= sequence < self.sequence
+
+    def overwrites(self, earlier: Write) -> bool:
+        """Return True if this write makes its origin's previous write of the key unnecessary."""
+        if self.adds or earlier.adds or earlier.is_pinned:
+            return False
+        return not self.keep_ttl or (earlier.keep_ttl and earlier.ttl_ms == self.ttl_ms)
+
+    @property
+    def ttl_left_ms(self) -> int | None:
+        """The TTL that remains after the time for which the write was pending, or None if it has no TTL."""
+        return max(0, self.ttl_ms - self.waited_ms) if self.ttl_ms else None
 
     @property
     def adds(self) -> bool:
@@ -73,7 +108,10 @@ class Write(Value):
     @property
     def size_bytes(self) -> int:
         """The approximate encoded size."""
-        return len(self.key) + len(self.value) + 64
+        size_bytes = len(self.key) + len(self.value) + 64
+        for latest in self.seen.after:
+            size_bytes += len(latest.node) + 16
+        return size_bytes
 
     @property
     def growth_bytes(self) -> int:
@@ -99,6 +137,15 @@ class Write(Value):
             increment=change if isinstance(change, int) else None,
             ttl_ms=self.ttl_ms,
             keep_ttl=None if self.keep_ttl == self.adds else self.keep_ttl,
+            committed=self.seen.committed,
+            received=self.seen.received,
+            received_term=self.seen.received_term,
+            after=self.seen.after,
+            skipped=self.skipped,
+            replaced_by=self.replaced_by,
+            is_pinned=self.is_pinned,
+            waited_ms=self.waited_ms,
+            place=self.place,
         )
 
     def encode(self) -> bytes:
@@ -109,7 +156,7 @@ class Write(Value):
 def write_of(message: EventualWrite) -> Write:
     """Convert a protobuf message into a `Write`."""
     change: Change = None if message.deletion else message.value
-    return Write(
+    write = Write(
         _origin(message.node, message.incarnation),
         message.sequence,
         message.hlc,
@@ -119,7 +166,14 @@ def write_of(message: EventualWrite) -> Write:
         message.traceparent,
         message.ttl_ms,
         message.keep_ttl,
+        Seen(message.committed, message.after, message.received, message.received_term),
+        message.is_pinned,
     )
+    write.skipped = message.skipped
+    write.replaced_by = message.replaced_by
+    write.waited_ms = message.waited_ms
+    write.place = message.place
+    return write
 
 
 def decode_write(data: bytes) -> Write:

@@ -369,7 +369,11 @@ class FailureDetector:
 
     def peers_storing(self, shard: Shard) -> list[NodeName]:
         """Return the peers that last reported a replica of the shard, which may be a removed one."""
-        return [name for name, known in self._peers.items() if shard in known.health.stored_shards]
+        return [name for name, known in self._peers.items() if shard in (known.health.stored_shards or ())]
+
+    def peers_unreported(self) -> list[NodeName]:
+        """Return the peers whose replicas are unknown, because they have not reported to this process."""
+        return [name for name, known in self._peers.items() if known.health.stored_shards is None]
 
     def is_silent(self, peer: NodeName) -> bool:
         """Return True if this node's calls to the peer probably get no response."""

@@ -34,7 +34,8 @@ class Health:
         self._disk = -1
         self.reason = ""
         """The reason why the peer is unhealthy, or empty if it is healthy."""
-        self.stored_shards: list[Shard] = []
+        self.stored_shards: list[Shard] | None = None
+        """The shards of which the peer has a replica, or None until it has reported them."""
 
     def on_progress(self, progress: Progress, now: Seconds) -> None:
         """Evaluate a progress report. A report that arrives out of order counts as no progress."""

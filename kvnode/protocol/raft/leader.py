@@ -222,6 +222,14 @@ def next_append(r: Raft, peer: NodeName, now: Seconds) -> ShardAppend | None:
     return append
 
 
+def poll(r: Raft, peer: NodeName) -> None:
+    """Send a follower an append even if it lacks nothing, because only the response reports its state."""
+    progress = r.progress.get(peer)
+    if progress is not None and progress.mode is Mode.REPLICATE:
+        progress.commit_sent = 0
+        r.append_wanted[peer] = None
+
+
 def _window_for(r: Raft, peer: NodeName, progress: Progress, now: Seconds) -> RaftLog | None:
     """Return the window from which to serve a follower whose next entry is compacted, or None to wait."""
     # An empty replica always gets a snapshot, because a restored shard's state does not follow from its log.
