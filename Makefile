@@ -28,7 +28,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help demo run test test-all check fmt generate sim bench docs setup tools wheel-venv lock upgrade newest sim-replay mutants nemesis endurance fuzz fuzz-wire properties etcd-differential etcd-compat celery-suite coverage docs-serve pictures compiled interpreted dist deb clean
+.PHONY: help demo run test test-all check fmt generate sim bench docs setup tools wheel-venv lock upgrade newest sim-replay mutants nemesis nemesis-eventual endurance fuzz fuzz-wire properties etcd-differential etcd-compat celery-suite coverage docs-serve pictures compiled interpreted dist deb clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -130,6 +130,10 @@ mutants: setup
 nemesis: wheel-venv
 	$(WHEEL_PYTHON) -m tests.nemesis.run $(if $(SEED),--seed $(SEED)) \
 		$(if $(KILLS),--kills $(KILLS) --workloads set$(COMMA)register$(COMMA)bank,--minutes $(or $(MINUTES),2))
+
+nemesis-eventual: wheel-venv
+	$(WHEEL_PYTHON) -m tests.nemesis.run $(if $(SEED),--seed $(SEED)) \
+		--workloads owner --partition-minutes $(or $(MINUTES),10) --kills $(or $(KILLS),100)
 
 endurance: wheel-venv
 	$(WHEEL_PYTHON) -m tests.nemesis.endurance $(if $(MINUTES),--minutes $(MINUTES))

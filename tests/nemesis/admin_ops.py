@@ -51,8 +51,8 @@ class BackupRestore(Fault):
     """Takes a backup, restores it into a new cluster, and checks the keys and the bank totals there."""
 
     kind: ClassVar[str] = "backup-restore"
-    expiring_prefixes: ClassVar[tuple[bytes, ...]] = (b"expiring/", b"lock/")
-    """Keys with these prefixes have a TTL or a lease, so they may expire in the restored cluster."""
+    expiring_prefixes: ClassVar[tuple[bytes, ...]] = (b"expiring/", b"lock/", b"owned/", b"unrelated/")
+    """Keys with these prefixes can have a TTL or a lease, so they may expire in the restored cluster."""
 
     @classmethod
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:

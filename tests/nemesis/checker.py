@@ -10,6 +10,8 @@ from .bank import Bank
 from .eventual import Eventual
 from .grow_set import GrowSet
 from .keyspace import Keyspace
+from .owners import Owners
+from .promise import check_eventual_puts
 from .record import History
 from .sessions import Sessions
 from .single_keys import CompareAndSet, Register
@@ -17,7 +19,7 @@ from .workload import Failure, Workload
 
 WORKLOADS: dict[str, type[Workload]] = {
     workload.name: workload
-    for workload in (Register, CompareAndSet, Bank, GrowSet, Eventual, Sessions, Keyspace)
+    for workload in (Register, CompareAndSet, Bank, GrowSet, Eventual, Sessions, Owners, Keyspace)
 }
 
 
@@ -32,4 +34,6 @@ def check_history(history: History) -> list[Failure]:
         )
     for workload in WORKLOADS.values():
         failures += workload.check(history)
+    failures += check_eventual_puts(Eventual.name, history, are_reads_strong=True)
+    failures += check_eventual_puts(Sessions.name, history, are_reads_strong=False)
     return failures

@@ -20,9 +20,9 @@ WEIGHTS = {"kill": 3, "pause": 3, "partition": 3, "isolate-leader": 2}
 def faults_for(workloads: Iterable[str]) -> list[str]:
     """Return the fault kinds that are compatible with these workloads and the transport.
 
-    Losing a disk loses the eventual writes that only its node had acknowledged, which the "eventual" and
-    "session" workloads would report as a failure.
+    Losing a disk loses the eventual writes that only its node had acknowledged, which the "eventual",
+    "session" and "owner" workloads would report as a failure.
     """
-    may_lose = not {"eventual", "session"} & set(workloads)
+    may_lose = not {"eventual", "session", "owner"} & set(workloads)
     is_possible = {ReplaceDisk.kind: may_lose, RotateCertificates.kind: harness.TRANSPORT == "kvwire"}
     return [kind for kind in FAULTS if is_possible.get(kind, True)]

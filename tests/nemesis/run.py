@@ -33,10 +33,11 @@ from tests.support.cluster import create_cluster
 from .admin_ops import RotateCertificates
 from .check import format_report
 from .checker import WORKLOADS, check_history
-from .faults import INJECTED_FAULTS, FaultTarget
+from .faults import INJECTED_FAULTS, FaultTarget, Partition
 from .keyspace import Keyspace
 from .kinds import FAULTS, faults_for
 from .nemesis import execute, heal_all, kill_repeatedly, schedule
+from .owners import SITE
 from .record import History, Recorder
 from .summary import progress
 from .workload import Client, Failure, Workload, pinned
@@ -52,6 +53,8 @@ AGREEMENT_S_MAX = 45.0
 CLOSING_S_MAX = 30.0
 """The time for the clients to finish their last operations, whose timeouts are much shorter."""
 NODES_MAX = 5
+PARTITION_MINUTES_MAX = 59
+"""Nodes reject an injected fault that lasts more than an hour."""
 INJECTED_KINDS = [fault.kind for fault in INJECTED_FAULTS]
 
 
@@ -70,6 +73,8 @@ class Plan:
     settings: dict[str, Any] = field(default_factory=dict)
     kills: int = 0
     """If this is positive, a series of that many kills replaces the schedule, and `seconds` should be 0."""
+    partition_s: float = 0.0
+    """The time for which one node is cut off before the series of kills."""
 
     @property
     def history_path(self) -> Path:
@@ -81,7 +86,7 @@ async def run(plan: Plan) -> tuple[History, list[Failure]]:
     """Run the plan and return its history and failures. The nodes are stopped, but their files stay."""
     plan.directory.mkdir(parents=True, exist_ok=True)
     settings: dict[str, Any] = {**harness.SMALL_STORAGE, "storage.flush_interval_s": 3.0, **plan.settings}
-    if any(kind in plan.faults for kind in INJECTED_KINDS):
+    if plan.partition_s or any(kind in plan.faults for kind in INJECTED_KINDS):
         settings["faults.enabled"] = True
     if has_tls := RotateCertificates.kind in plan.faults:
         settings |= secured.SETTINGS
@@ -91,6 +96,7 @@ async def run(plan: Plan) -> tuple[History, list[Failure]]:
     header = {
         "seed": plan.seed, "seconds": plan.seconds, "nodes": plan.nodes, "shards": plan.shards,
         "workloads": list(plan.workloads), "faults": list(plan.faults), "transport": harness.TRANSPORT,
+        "partition_s": plan.partition_s,
     }  # fmt: skip
     try:
         with (
@@ -189,8 +195,7 @@ class _Run:
         stop = asyncio.Event()
         plan = self.plan
         if plan.kills:
-            await_progress = partial(self._demand_progress, clients)
-            nemesis = asyncio.create_task(kill_repeatedly(self.target, plan.seed, plan.kills, await_progress))
+            nemesis = asyncio.create_task(self._partition_and_kill(clients))
             waiting = nemesis
         else:
             planned = schedule(plan.seed, plan.seconds, list(self.target.addresses), list(plan.faults))
@@ -211,6 +216,14 @@ class _Run:
                 task.result()
                 raise RuntimeError(f"{task} ended before the run did")
         nemesis.result()
+
+    async def _partition_and_kill(self, clients: dict[str, list[Client]]) -> None:
+        """Run the long partition, if any, before the kills, because a restart clears injected faults."""
+        await_progress = partial(self._demand_progress, clients)
+        if self.plan.partition_s:
+            await await_progress()
+            await Partition([SITE], self.plan.partition_s).run(self.target, -1)
+        await kill_repeatedly(self.target, self.plan.seed, self.plan.kills, await_progress)
 
     async def _report(self, stop: asyncio.Event) -> None:
         while not stop.is_set():
@@ -293,6 +306,12 @@ def _arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
         "--kills", type=int, default=0, help="kill this many processes, instead of --minutes of --faults"
     )
     parser.add_argument(
+        "--partition-minutes",
+        type=float,
+        default=0.0,
+        help=f"cut off {SITE} for this long before the --kills",
+    )
+    parser.add_argument(
         "--seed",
         default="",
         help="the seed for the nemesis and the clients; default: random",
@@ -316,7 +335,10 @@ def _arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
         "--keep", action="store_true", help="keep the nodes' data and logs even if the run passes"
     )
     parser.add_argument("--plan", action="store_true", help="only print the schedule of faults")
-    return parser.parse_args(arguments)
+    given = parser.parse_args(arguments)
+    if given.partition_minutes and not (given.kills and 0 < given.partition_minutes <= PARTITION_MINUTES_MAX):
+        parser.error(f"--partition-minutes needs --kills, and must be from 0 to {PARTITION_MINUTES_MAX}")
+    return given
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -353,6 +375,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         given.faults,
         given.workloads,
         kills=given.kills,
+        partition_s=given.partition_minutes * 60,
     )
     length = f"{given.kills} kills" if given.kills else f"{given.minutes:g} minutes"
     print(f"seed {seed}: {given.nodes} nodes, {given.shards} shards, {length}; files: {directory}")

@@ -10,6 +10,7 @@ import pytest
 
 import kvclient
 from kvclient import WriteState, errors
+from tests.sim.eventual_promise import TAKES_EFFECT
 from tests.sim.history import Outcome
 
 from . import check, single_keys
@@ -312,7 +313,7 @@ def test_eventual_final_status_that_changes_is_found(state: str, revision: int) 
     """Neither the state nor the revision may change once a write is applied or superseded."""
     script = eventual_script()
     script.op("eventual", "fate", "k", "b", revision=revision, more={"state": state})
-    assert script.rules() == ["a final write status never changes"]
+    assert "a final write status never changes" in script.rules()
 
 
 def test_eventual_write_that_is_forgotten_at_the_end_is_found() -> None:
@@ -331,7 +332,7 @@ def test_eventual_earlier_status_counts_if_the_last_is_only_settled() -> None:
     script.op("eventual", "fate", "k", "a", revision=1, more={"state": "SUPERSEDED"})
     script.op("eventual", "get", "k", "a", found=True, revision=1)
     script.op("eventual", "fate", "k", "a", final=True, more={"state": "SETTLED"})
-    assert script.rules() == ["a superseded write has no effect"]
+    assert script.rules() == ["a superseded write has no effect", TAKES_EFFECT]
 
 
 def test_eventual_strong_read_of_a_superseded_write_is_found() -> None:
@@ -361,10 +362,12 @@ def session_script(
 
 
 def test_valid_session_history_passes() -> None:
-    """A session may miss its last write only if that write is reported as superseded."""
     assert session_script("b").rules() == []
-    assert session_script(None, WriteState.SUPERSEDED).rules() == []
-    assert session_script("a", WriteState.SUPERSEDED).rules() == []
+
+
+def test_session_write_that_is_superseded_without_an_unseen_write_is_found() -> None:
+    assert session_script(None, WriteState.SUPERSEDED).rules() == [TAKES_EFFECT]
+    assert session_script("a", WriteState.SUPERSEDED).rules() == [TAKES_EFFECT]
 
 
 @pytest.mark.parametrize(

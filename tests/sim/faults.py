@@ -134,6 +134,7 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "split-votes": (VOTES_DELAYED,),
     "stranded-writes": (WRITES_STRANDED,),
     "resumes": (LEADER_STALLS,),
+    "owners": (WRONG_DATE, *PROCESS, *NETWORK, *CLOCK),
 }
 EXTRA_CRASH_POINTS = {
     "backup": BACKUP_POINTS,

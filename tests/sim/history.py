@@ -137,6 +137,11 @@ class History:
         self.operations.append(operation)
         return operation
 
+    def next_position(self) -> int:
+        """Return the position of an event that is recorded outside this history."""
+        self._events += 1
+        return self._events
+
     def ok(
         self,
         operation: Operation,

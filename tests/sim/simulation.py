@@ -61,6 +61,7 @@ from .workloads.keyspace_tenants import KeyspaceTenants
 from .workloads.keyspaces import KeyspaceWorkload
 from .workloads.locks import LockWorkload
 from .workloads.membership import unfinished_change
+from .workloads.owners import Owners, check_eventual_promise
 from .workloads.queues import Queues
 from .workloads.revocation import Revocations, authenticate_sdk_clients
 from .workloads.sdk import SdkWorkload
@@ -94,6 +95,7 @@ class Mix(NamedTuple):
     keyspace: bool = False
     hostile_tenant: bool = False
     write_order: bool = False
+    owners: bool = False
     is_light: bool = False
     """True if the ordinary clients are few and slow. Half of them then use the SDK in every run."""
     think_time_factor: float = 1.0
@@ -132,6 +134,7 @@ MIXES = {
     "keyspace-restore": _KEYSPACE._replace(backup_pause_s_mean=0.5),
     "hostile-tenant": Mix(hostile_tenant=True, is_light=True, think_time_factor=5.0, fault_time_s_max=8.0),
     "write-order": Mix(write_order=True, is_light=True, think_time_factor=5.0, fault_time_s_max=8.0),
+    "owners": Mix(owners=True, is_light=True, think_time_factor=5.0, fault_time_s_max=15.0),
     "failover": Mix(fault_time_s_max=8.0),
     "lost-acks": Mix(is_light=True, fault_time_s_max=8.0),
     "divergence": Mix(is_light=True, think_time_factor=5.0, fault_time_s_max=8.0),
@@ -155,7 +158,16 @@ MIXES = {
         fault_time_s_max=6.0,
     ),
 }
-CROSS_SHARD = ("transactions", "backup", "contention", "hostile-tenant", "write-order", "recovery", "resumes")
+CROSS_SHARD = (
+    "transactions",
+    "backup",
+    "contention",
+    "hostile-tenant",
+    "write-order",
+    "recovery",
+    "resumes",
+    "owners",
+)
 """The scenarios that need several shards."""
 BOUNDS = {**dict.fromkeys(KEYSPACES, SMALL_FOR_KEYSPACES), "hostile-tenant": SMALL_RESULTS}
 """The limits that a scenario shrinks in every run."""
@@ -258,6 +270,7 @@ class Simulation:
             is_successor=legacy is not None,
         )
         self._is_light = mix.is_light
+        self._has_small_disks = mix.small_disks
         self.world.think_time_factor = mix.think_time_factor
         if legacy is None and (mix.access or migration):
             authenticate_sdk_clients(self.world)
@@ -302,6 +315,7 @@ class Simulation:
             (mix.deletes, Deletes(self.world)),
             (mix.small_disks, DiskFiller(self.world)),
             (mix.write_order, WriteOrder(self.world)),
+            (mix.owners, Owners(self.world, self.workload.log)),
         )
         self._background = [workload for is_wanted, workload in optional if is_wanted]
         if mix.hostile_tenant:
@@ -390,6 +404,13 @@ class Simulation:
             last = await self.transactions.last_states()
             self._check_end()
             self._report(self.transactions.check(last))
+        if not world.violations:
+            fills_disks = self._has_small_disks or world.faults["disk full"] > 0
+            self._report(
+                await check_eventual_promise(
+                    world, self.workload, self.transactions.has, fills_disks=fills_disks
+                )
+            )
 
     def _start_clients(self) -> None:
         self.workload.start()

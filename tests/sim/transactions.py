@@ -142,7 +142,7 @@ class TransactionWorkload:
 
     async def _put_eventually(self, client: RecordedClient, key: bytes, value: bytes | None) -> None:
         record = self.transactions.invoke(client.name, {key: value})
-        write, _ = await self._workload.put_eventually(client, key, value, client.rng.choice((0.5, 2.0)), b"")
+        write, _ = await self._workload.put_eventually(client, key, value, client.rng.choice((0.5, 2.0)))
         if write.operation.outcome is Outcome.FAILED:
             self.transactions.fail(record, write.operation.note)
 

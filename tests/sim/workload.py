@@ -17,6 +17,7 @@ from kvcommon.hashing import shard_of
 from kvnode.errors import CompareFailed, KvnodeError
 
 from .client import Client
+from .eventual_promise import Access, Action, status_of
 from .history import EventualState, EventualWrite, History, Kind, Operation, Outcome
 from .world import World
 
@@ -90,12 +91,36 @@ class Session:
         self.token = received if self.token == sent else self.token + received
 
 
+class AccessLog:
+    """The accesses that `eventual_promise` checks, in one order of events with a `History`."""
+
+    def __init__(self, history: History) -> None:
+        self.accesses: list[Access] = []
+        self._history = history
+
+    def invoke(self, access: Access) -> None:
+        """Record an access before its request is sent."""
+        access.invoked = self._history.next_position()
+        self.accesses.append(access)
+
+    def answer(self, access: Access) -> None:
+        """Record that the access has its outcome and its result."""
+        access.answered = self._history.next_position()
+
+    def observe(self, access: Access) -> None:
+        """Record a successful weak read or status query, for which only the time of the response matters."""
+        access.outcome = Outcome.OK
+        self.invoke(access)
+        self.answer(access)
+
+
 class Workload:
     """The ordinary clients of a run, and the history that they record."""
 
     def __init__(self, world: World, *, clients: int, pause_s_mean: float) -> None:
         self.world = world
         self.history = History(world.loop.time, lambda key: shard_of(key, world.config.cluster.shards))
+        self.log = AccessLog(self.history)
         self.eventual: list[Eventual] = []
         self.session_reads: list[SessionRead] = []
         self.statuses: list[tuple[Eventual, kv_pb2.OperationResponse]] = []
@@ -263,7 +288,7 @@ class Workload:
                     WeakRead(key, response.value, response.revision, response.tentative, client.name)
                 )
             return
-        await self.put_eventually(client, key, None if rng.random() < 0.15 else self.value(rng), timeout, b"")
+        await self.put_eventually(client, key, None if rng.random() < 0.15 else self.value(rng), timeout)
 
     async def _query_status(self, client: Client, timeout: float) -> None:
         """Query the status of a recent eventual write of any client."""
@@ -277,16 +302,26 @@ class Workload:
             except KvnodeError:
                 return
             self.statuses.append((write, response))
+            key = write.operation.key.decode()
+            status = status_of(response.state, response.reason)
+            self.log.observe(Access("", Action.STATUS, key, status, operation_id=write.operation_id))
 
     async def put_eventually(
-        self, client: Client, key: bytes, value: bytes | None, timeout: float, token: bytes
+        self, client: Client, key: bytes, value: bytes | None, timeout: float, token: bytes | None = None
     ) -> tuple[Eventual, bytes | None]:
-        """Put a key eventually, or delete it if `value` is None. Return the write and any new token."""
+        """Put a key eventually, or delete it if `value` is None. Return the write and any new token.
+
+        `token` is None for a write outside the client's session.
+        """
         acks = client.rng.choice((0, 0, 1, 2, 3))
         acks = min(acks, self.world.config.cluster.replication_factor)
         operation = self.history.invoke(client.name, Kind.DELETE if value is None else Kind.PUT, key, value)
         write = Eventual(operation, client.name)
         self.eventual.append(write)
+        access = Access(
+            "" if token is None else client.name, Action(operation.kind), key.decode(), _text(value)
+        )
+        self.log.invoke(access)
         request: Any
         if value is None:
             request = kv_pb2.DeleteRequest(key=key, consistency=EVENTUAL, acks=acks, session=token)
@@ -299,10 +334,12 @@ class Workload:
             operation.note = f"{type(error).__name__}: {error.message}"
             if error.definite:
                 self.history.fail(operation, operation.note)
+            access.outcome = Outcome.FAILED if error.definite else Outcome.UNKNOWN
             write.operation_id = error.metadata.get("operation_id", "")
             if write.operation_id:
                 write.acks = 1
         else:
+            access.outcome = Outcome.OK
             write.operation_id = response.operation_id
             write.acks = response.acks
             served = response.served.session
@@ -310,6 +347,8 @@ class Workload:
                 self.world.violate(
                     "a write gets the requested acks", f"{operation.describe()}: {response.acks} of {acks}"
                 )
+        access.operation_id = write.operation_id
+        self.log.answer(access)
         shown = kind_of(operation) + f" eventual acks={write.acks} {write.operation_id} {operation.note}"
         self.world.note("", f"{client.name} -> {client.home}: {shown}")
         return write, served
@@ -341,6 +380,7 @@ class Workload:
         except KvnodeError:
             return
         session.on_token(sent, response.served.session)
+        self._log_session_read(client, key, response)
         seen = (
             next((w.number for w in own if w.operation.value == response.value), -1) if response.found else 0
         )
@@ -384,6 +424,7 @@ class Workload:
         except KvnodeError:
             return
         session.on_token(sent, response.served.session)
+        self._log_session_read(client, key, response)
         self.world.counts["session reads of shared keys"] += 1
         if not response.found:
             return
@@ -400,12 +441,34 @@ class Workload:
                 )
             session.revisions[key] = max(before, response.revision)
 
+    def _log_session_read(self, client: Client, key: bytes, response: kv_pb2.GetResponse) -> None:
+        if response.found:
+            self.log.observe(Access(client.name, Action.GET, key.decode(), response.value.decode()))
+
     def _note(self, operation: Operation) -> None:
         self.world.note(
             "", f"{operation.client}: {operation.key!r} {kind_of(operation)} -> {operation.answer()[:120]}"
         )
 
     # ---- Final checks ----
+
+    def strong_accesses(self) -> list[Access]:
+        """Return the strong operations, which `log` lacks. They are not part of any session."""
+        eventual = {write.operation.id for write in self.eventual}
+        return [
+            Access(
+                "",
+                Action(each.kind),
+                each.key.decode(),
+                _text(each.value),
+                is_strong=True,
+                outcome=each.outcome,
+                invoked=each.invoked,
+                answered=each.answered or 0,
+            )
+            for each in self.history.operations
+            if each.id not in eventual
+        ]
 
     def outcome_of(self, write: Eventual) -> EventualWrite:
         """Return the outcome of an eventual write according to the log."""
@@ -423,6 +486,10 @@ class Workload:
                 write.operation_id, operation.key, acknowledged, EventualState.APPLIED, revision
             )
         return EventualWrite(write.operation_id, operation.key, acknowledged, EventualState.UNKNOWN)
+
+
+def _text(value: bytes | None) -> str | None:
+    return None if value is None else value.decode()
 
 
 def kind_of(operation: Operation) -> str:
