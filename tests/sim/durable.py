@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from kvnode.protocol.eventual.write import decode_write
+from kvnode.protocol.eventual.write import Write, decode_write
 from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.row_layout import META, after_prefix
 from kvnode.shard.state_machine import StateMachine
@@ -108,7 +108,7 @@ class DurableNode:
             elif type(record) is EventualRecord:
                 write = decode_write(record.data)
                 held = self.shard(record.shard).eventual.setdefault(write.origin, {})
-                held[write.sequence] = None
+                held.update(dict.fromkeys(_accounted_by(write)))
 
     def on_replaced(self, shard: Shard) -> None:
         """Record that a snapshot replaced the store's rows. Entries stay only if they match it."""
@@ -145,7 +145,7 @@ class DurableNode:
     def flushed_writes(self, shard: Shard) -> set[tuple[Origin, int]]:
         """Return the origin and sequence number of each eventual write in the store's local rows."""
         writes = [decode_write(row) for _, row in self._store.scan(shard, LOCAL, after_prefix(LOCAL))]
-        return {(write.origin, write.sequence) for write in writes}
+        return {(write.origin, sequence) for write in writes for sequence in _accounted_by(write)}
 
     def holds(self, shard: Shard, index: Index, term: Term | None) -> bool:
         """Return True if the entry is in the WAL or covered by the store. A `term` of None matches any."""
@@ -190,7 +190,9 @@ class DurableNode:
             expected = model.entries.get(index)
             if expected is not None and raft.log.term(index) != expected:
                 missing.append(f"entry {index} of term {expected} became term {raft.log.term(index)}")
-        held = {(w.origin.node, w.origin.incarnation, w.sequence) for w in replica.pending_writes.writes()}
+        held = {
+            (*w.origin, sequence) for w in replica.pending_writes.writes() for sequence in _accounted_by(w)
+        }
         for origin, sequences in model.eventual.items():
             placed = machine.eventual.sequenced[origin]
             for sequence in sequences:
@@ -219,5 +221,10 @@ class DurableNode:
         for index in range(raft.log.offset + 1, raft.log.last_index + 1):
             model.entries[index] = raft.log.term(index) or 0
         for write in replica.pending_writes.writes():
-            model.eventual.setdefault(write.origin, {})[write.sequence] = None
+            model.eventual.setdefault(write.origin, {}).update(dict.fromkeys(_accounted_by(write)))
         self._shards[replica.shard] = model
+
+
+def _accounted_by(write: Write) -> range:
+    """Return the sequence numbers of a write and of the coalesced writes directly before it."""
+    return range(write.sequence - write.skipped, write.sequence + 1)

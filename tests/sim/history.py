@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from enum import StrEnum
 from typing import TextIO
 
@@ -301,7 +301,9 @@ class AppliedWrite:
     hlc: int
     strong: bool
     base: int = 0
-    """For an eventual write, the log index that the accepting replica had applied."""
+    """For an eventual write, the log index up to which it had seen the log."""
+    after: tuple[str, ...] = ()
+    """For an eventual write, the other nodes whose pending writes it had seen."""
     origin: str = ""
     """For an eventual write, the accepting node and its incarnation, which break timestamp ties."""
     operation_id: str = ""
@@ -319,7 +321,6 @@ def check_eventual_contract(
     applied: Iterable[AppliedWrite],
     *,
     healed: bool = True,
-    horizons: Iterable[int] = (),
 ) -> list[Violation]:
     """Check the contract of eventual writes (docs/protocols/eventual.md) on one shard.
 
@@ -331,14 +332,12 @@ def check_eventual_contract(
         writes: The outcomes that clients know.
         applied: The writes that one replica applied, in log order.
         healed: True if the cluster has converged, so that every acknowledged write must be sequenced.
-        horizons: The GC thresholds. A key that is created after one counts as written at that index.
     """
     violations: list[Violation] = []
     last_strong: dict[bytes, AppliedWrite] = {}
     last: dict[bytes, AppliedWrite] = {}
     applied_writes: dict[str, AppliedWrite] = {}
     at_revision: dict[tuple[bytes, int], AppliedWrite] = {}
-    forgotten = dict.fromkeys(horizons)
     for write in applied:
         before = last.get(write.key)
         what = (
@@ -371,7 +370,12 @@ def check_eventual_contract(
                 Violation("versions increase", f"{message}revision {before.revision} (clock {before.hlc})")
             )
         strong = last_strong.get(write.key)
-        if not write.strong and strong is not None and (strong.place or strong.revision) > write.base:
+        # A write that has seen the previous eventual write has also seen what that one had seen.
+        nodes = (write.origin.partition("\0")[0], *write.after)
+        has_seen_before = (
+            before is not None and not before.strong and before.origin.partition("\0")[0] in nodes
+        )
+        if not (write.strong or has_seen_before) and strong is not None and strong.revision > write.base:
             rule = "an eventual write never undoes a strong write that it had not seen"
             violations.append(
                 Violation(rule, f"{what} replaced the strong write of revision {strong.revision}")
@@ -387,8 +391,6 @@ def check_eventual_contract(
             at_revision[write.key, write.place or write.revision] = write
         last[write.key] = at_revision[write.key, write.revision] = write
     for outcome in writes:
-        if outcome.superseded_by in forgotten:
-            outcome = replace(outcome, superseded_by=0)
         violations += _check_outcome(outcome, applied_writes.get(outcome.operation_id), at_revision, healed)
     return violations
 

@@ -97,7 +97,8 @@ class InvariantChecker:
         """The log index of every eventual write that took effect, by operation id."""
         self.lowered_revisions: dict[str, Index] = {}
         """The revisions of eventual writes that were replaced within their entry, by operation id."""
-        self.horizons: dict[Shard, dict[Index, None]] = {}
+        self.coalesced: set[str] = set()
+        """The eventual writes that the log has skipped. They also count as superseded."""
         self.superseded: dict[str, tuple[Index, int]] = {}
         self.operation_ids: dict[bytes, str] = {}
         """The operation id of every sequenced eventual write, by value."""
@@ -358,7 +359,6 @@ class InvariantChecker:
         shard = replica.shard
         write = machine._writer.write
         place_eventual = machine.eventual._apply
-        collect = machine._writer.collect
         placed: list[Write] = []
         """The eventual write that is being applied, if any."""
 
@@ -408,6 +408,7 @@ class InvariantChecker:
             self.stamps[self.operation_id(shard, origin, eventual.sequence)] = Timestamps(
                 eventual.hlc, min(eventual.hlc, now + SKEW)
             )
+            self._note_coalesced(replica, index, eventual)
             lost = machine.eventual.superseded.get((origin, eventual.sequence))
             if lost is not None and lost.revision == index and is_first():
                 self.superseded[self.operation_id(shard, origin, eventual.sequence)] = (
@@ -417,13 +418,18 @@ class InvariantChecker:
                 self._world.counts["superseded"] += 1
                 note("superseded", eventual.key, eventual.value, None, True)
 
-        def collect_and_note(horizon: Index) -> None:
-            collect(horizon)
-            self.horizons.setdefault(shard, {})[machine.rows.gc_threshold] = None
-
         machine._writer.write = write_and_note  # type: ignore[method-assign]
         machine.eventual._apply = place_and_note  # type: ignore[method-assign]
-        machine._writer.collect = collect_and_note  # type: ignore[method-assign]
+
+    def _note_coalesced(self, replica: Replica, index: Index, write: Write) -> None:
+        for sequence in range(write.sequence - write.skipped, write.sequence):
+            name = self.operation_id(replica.shard, write.origin, sequence)
+            if name not in self.stamps and not replica.machine.eventual.blocked.key_of(
+                write.origin, sequence
+            ):
+                self._world.counts["eventual writes coalesced"] += name not in self.coalesced
+                self.coalesced.add(name)
+                self.superseded[name] = (index, 0)
 
     def _note_eventual(
         self, shard: Shard, revision: Index, write: Write, applied: AppliedWrite
@@ -433,7 +439,15 @@ class InvariantChecker:
             self.eventual_revisions[write.value] = revision
         name = self.operation_id(shard, write.origin, write.sequence)
         tie = f"{write.origin.node}\0{write.origin.incarnation:020d}"
-        return replace(applied, base=write.base, origin=tie, operation_id=name, place=0)
+        after = tuple(latest.node for latest in write.seen.after)
+        return replace(
+            applied,
+            base=max(write.base, write.seen.committed),
+            after=after,
+            origin=tie,
+            operation_id=name,
+            place=0,
+        )
 
     def _check_role(self, sim: SimNode, replica: Replica) -> None:
         raft = replica.raft

@@ -196,7 +196,8 @@ class RaftInvariants:
                 if sequence <= checker.reported_watermarks.get((shard, origin), 0):
                     continue
                 operation = checker.operation_id(shard, origin, sequence)
-                if operation not in checker.stamps and (origin, sequence) not in kept:
+                is_sequenced = operation in checker.stamps or operation in checker.coalesced
+                if not is_sequenced and (origin, sequence) not in kept:
                     self._world.violate(
                         "a removed replica hands off its pending writes", f"{sim.name}: {operation}"
                     )

@@ -2,9 +2,8 @@
 
 Monotonic reads are checked by `workload` as they happen.
 
-There is one exception. Eventual writes are resolved by last writer wins, and a timestamp more than
-`CLOCK_SKEW_MS_MAX` ahead is clamped: a session's when it arrives, a write's when it is sequenced. A write
-whose timestamp was clamped need not win.
+A timestamp more than `CLOCK_SKEW_MS_MAX` ahead is clamped, so it need not exceed those that its session has
+seen. The write must win nevertheless, which `eventual_promise` checks.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ def check_read_your_writes(world: World, workload: Workload) -> list[Violation]:
     """Check that a session's read of its own key reflects its last acknowledged write.
 
     The read may still show an earlier write of the session that has a later timestamp. That can happen if the
-    earlier write was never acknowledged, or if the last write's timestamp was clamped.
+    earlier write was never acknowledged.
     """
     found = []
     lost = [node.name for node in world.nodes.values() if node.lost]
@@ -33,18 +32,17 @@ def check_read_your_writes(world: World, workload: Workload) -> list[Violation]:
         outcome = workload.outcome_of(missed)
         if missed.operation_id.split(".")[1] in lost:
             continue
-        included = (
-            outcome.state is EventualState.APPLIED
-            and not read.tentative
-            and read.revision >= outcome.revision
-        )
         later = False
         if read.seen > 0:
             shown = by_key[read.key][read.seen - 1]
             seen = shown.operation_id or world.checker.operation_ids.get(shown.operation.value, "")
-            may_be_later = not shown.is_in_token or world.checker.was_clamped(missed.operation_id)
-            later = may_be_later and _is_later(world, seen, missed.operation_id)
-        if included or later or outcome.state is EventualState.SUPERSEDED:
+            is_applied = outcome.state is EventualState.APPLIED
+            included = is_applied and not read.tentative and read.revision >= outcome.revision
+            later = not shown.is_in_token and (included or _is_later(world, seen, missed.operation_id))
+        has_lost = (
+            outcome.state is EventualState.SUPERSEDED and missed.operation_id not in world.checker.coalesced
+        )
+        if later or has_lost:
             world.counts["a session's later write lost against its earlier"] += 1
         else:
             found.append(Violation("read your writes", f"{read}; the missed write is {outcome}"))
@@ -54,6 +52,8 @@ def check_read_your_writes(world: World, workload: Workload) -> list[Violation]:
 
 def _is_later(world: World, seen: str, missed: str) -> bool:
     stamps = world.checker.stamps
+    if seen in world.checker.coalesced or missed in world.checker.coalesced or not seen:
+        return True  # The log has no timestamp of a coalesced write.
     return seen in stamps and missed in stamps and stamps[seen].submitted >= stamps[missed].counted
 
 

@@ -252,17 +252,9 @@ MUTANTS = (
     ),
     Mutant(
         "revision-of-the-decision",
-        "A transaction's writes are ordered against eventual writes by the index of the prepare instead of "
-        "the decision, so conflicts with writes in between are resolved wrongly.",
-        ("recovery", "contention", "transactions", "mixed"),
-        (
-            Change(
-                "kvnode.shard.prepared_transactions",
-                "self._writer.write_all(writes, revision=prepared.index, hlc=end.committed_at)",
-                "for w in writes: self._writer.write(w.key, w.value, w.old, revision=prepared.index, "
-                "hlc=max(end.committed_at, w.old.hlc + 1 if w.old else 0), strong_index=prepared.index, "
-                "expires=w.lifetime[0], lease=w.lifetime[1])",
-            ),
-        ),
+        "A transaction's writes are ordered against eventual writes by the index of the decision instead of "
+        "the vote, so its client's next eventual write loses to it.",
+        ("owners",),
+        (Change("kvnode.shard.version", "min(self.revision, self.strong_index)", "self.strong_index"),),
     ),
 )

@@ -14,14 +14,7 @@ MUTANTS = (
         "An eventual increment is treated like any other write, so a concurrent strong write supersedes it "
         "and the increment is lost.",
         ("counters",),
-        (
-            Change(
-                APPLYING,
-                "None if value is not None else Superseded(NOT_A_NUMBER, old.revision if old else 0)",
-                "resolve_conflict(Stamp(hlc, *origin), base, old.current if old else None, "
-                "self._rows.gc_threshold)",
-            ),
-        ),
+        (Change(CONFLICT, "None if write.adds else self._conflict(", "self._conflict("),),
     ),
     Mutant(
         "increments-not-remembered",
@@ -114,8 +107,8 @@ MUTANTS = (
         (
             Change(
                 APPLYING,
-                "self._remember_superseded(SupersededRecord(origin, sequence, key, index, lost, hlc))",
-                "pass",
+                "self._remember_superseded(SupersededRecord(",
+                "id(SupersededRecord(",
             ),
         ),
     ),
@@ -123,26 +116,33 @@ MUTANTS = (
         "unseen-strong-write-undone",
         "An eventual write with a later timestamp replaces a strong write that it had not seen.",
         ("calm", "clocks", "mixed"),
-        (Change(CONFLICT, "    if current.strong_index > base:\n", "    if False:\n"),),
+        (Change(CONFLICT, "if seen < self.strong_index:", "if False:"),),
     ),
     Mutant(
         "collected-deletion-undone",
         "An eventual write that predates a garbage-collected tombstone resurrects the key, like zombie rows "
         "in Cassandra and ScyllaDB.",
         ("stranded-writes", "partitions", "mixed", "crashes"),
-        (
-            Change(
-                CONFLICT,
-                "        return Superseded(HORIZON, 0) if base < horizon else None\n",
-                "        return None\n",
-            ),
-            Change(
-                "kvnode.shard.gc",
-                "[holder.own_floor(machine.applied), machine.eventual.blocked.floor(machine.applied), "
-                "*floors]",
-                "[machine.applied]",
-            ),
-        ),
+        (Change(APPLYING, "known = archive.get(key) if old is None else old", "known = old"),),
+    ),
+    Mutant(
+        "deletions-forgotten-for-absent-members",
+        "A shard forgets tombstones without waiting for an absent member, whose writes of unrelated keys are "
+        "then discarded.",
+        ("owners",),
+        (Change("kvnode.runtime.tombstone_retention", "min(floors.values())", "max(floors.values())"),),
+    ),
+    Mutant(
+        "clients-index-ignored",
+        "An eventual write has seen only what its origin knows, so it loses to its client's strong write.",
+        ("owners",),
+        (Change("kvnode.shard.replica", "max(seen.committed, self._known_commit", "max(self._known_commit"),),
+    ),
+    Mutant(
+        "clients-pending-writes-ignored",
+        "Timestamps alone order the eventual writes that one client has made through different nodes.",
+        ("owners",),
+        (Change("kvnode.shard.replica", "after = seen.after", "after = []"),),
     ),
     Mutant(
         "stamps-compared-by-milliseconds",
@@ -152,8 +152,8 @@ MUTANTS = (
         (
             Change(
                 CONFLICT,
-                "    if stamp.is_before(current.stamp):\n",
-                "    if stamp.hlc >> 16 < current.stamp.hlc >> 16:\n",
+                "(hlc, write.origin) < (self.hlc, self.origin)",
+                "hlc >> 16 < self.hlc >> 16",
             ),
         ),
     ),
@@ -161,7 +161,7 @@ MUTANTS = (
         "earlier-write-wins",
         "Of two eventual writes, the later one in the log wins regardless of their timestamps.",
         ("calm", "mixed"),
-        (Change(CONFLICT, "    if stamp.is_before(current.stamp):\n", "    if False:\n"),),
+        (Change(CONFLICT, "(hlc, write.origin) < (self.hlc, self.origin)", "False"),),
     ),
     Mutant(
         "eventual-write-applied-twice",
@@ -174,7 +174,7 @@ MUTANTS = (
                 "        if sequence < expected:\n            return sequence\n",
                 "",
             ),
-            Change(APPLYING, "sequence == expected,", "True,"),
+            Change(APPLYING, "write.continues(expected - 1),", "True,"),
             Change(
                 APPLYING,
                 "        self.sequenced[origin] = sequence\n",

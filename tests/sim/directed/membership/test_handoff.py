@@ -15,7 +15,6 @@ from kvclient import AsyncClient
 from kvnode import limits, rules
 from kvnode.protocol.eventual.pending import PendingWrites
 from kvnode.protocol.eventual.write import Write
-from kvnode.runtime import shard_gc
 from kvnode.shard.pending_rows import LOCAL, PendingWriteRows
 from kvnode.shard.row_layout import DATA, after_prefix
 from kvnode.storage.disk import OutOfSpace
@@ -241,13 +240,15 @@ async def test_removal_of_a_dead_node_ends_once_it_is_declared_lost(
 @pytest.mark.interpreted
 @on_simulated_cluster(nodes=4)
 async def test_tombstones_are_kept_until_a_handoff_ends(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-    """Collecting the tombstone of any key would supersede the pending put."""
+    """Forgetting the tombstone of any key would quarantine the pending put."""
     async with removed_with_the_only_copy(cluster):
         await kv.put("unrelated", "v")
         await kv.delete("unrelated")
         await asyncio.sleep(5)
     await assert_sum(kv, b"1")
-    assert not cluster.node(cluster.leader().name).replicas[0].machine.rows.tombstones
+    await cluster.until(
+        lambda: not cluster.node(cluster.leader().name).replicas[0].machine.rows.archive.count
+    )
 
 
 @pytest.mark.interpreted
@@ -269,20 +270,21 @@ async def test_shard_is_listed_as_leaving_until_its_handoff_ends(
 
 @pytest.mark.interpreted
 @on_simulated_cluster(nodes=4)
-async def test_tombstones_are_kept_for_a_limited_time_after_a_drained_node_has_stopped(
+async def test_restarted_leader_archives_tombstones_for_a_drained_node_that_is_down(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     async with drained_with_pending_write(cluster) as name:
         cluster.nodes[name].lose_power()
+    await asyncio.sleep(5)
+    warnings = (await list_nodes(cluster)).warnings
+    for sim in cluster.live():
+        sim.kill("the test")
+        sim.start()
+    await kv.delete("unrelated")
+    await asyncio.sleep(10)
     rows = cluster.node(cluster.leader().name).replicas[0].machine.rows
-    with patch.object(shard_gc, "HANDOFF_SILENCE_MAX", 15.0):
-        await kv.put("unrelated", "v")
-        await kv.delete("unrelated")
-        await asyncio.sleep(8)
-        assert rows.tombstones
-        await asyncio.sleep(10)
-        assert not rows.tombstones
-    assert any(f"{name} is down" in warning for warning in (await list_nodes(cluster)).warnings)
+    assert (rows.tombstones, rows.archive.count) == (0, 1)
+    assert any(f"{name} is down" in warning for warning in warnings)
 
 
 @on_simulated_cluster()

@@ -1,62 +1,102 @@
-"""Tests of conflict resolution for eventual writes, following the table in docs/protocols/eventual.md."""
+"""Tests conflict resolution, in every order in which the writes can reach the log (invariant 11)."""
 
 from __future__ import annotations
 
+from itertools import permutations
+
 import pytest
 
-from kvnode.protocol.eventual.conflict import (
-    HORIZON,
-    LATER_WRITE,
-    STRONG_WRITE,
-    Current,
-    Stamp,
-    Superseded,
-    resolve_conflict,
+from kvnode import rules
+from kvnode.codec.messages import WriteOrder
+from kvnode.protocol.eventual.conflict import HORIZON, LATER_WRITE, STRONG_WRITE, Register, Superseded
+from kvnode.protocol.eventual.seen import Seen, Vector, covers, including
+from kvnode.protocol.eventual.write import Write
+from kvnode.types import Change, Origin
+
+TERM = 3
+STRONG = 10
+
+
+def write(node: str, hlc: int = 1, *seen: Write, base: int = STRONG, change: Change = b"v") -> Write:
+    after: Vector = []
+    for earlier in seen:
+        after = including(after, earlier.origin, earlier.sequence)
+    return Write(Origin(node, 1), 1, hlc, base, b"k", change, seen=Seen(0, after))
+
+
+def after_strong_write() -> Register:
+    return Register(500, Origin("", 0), STRONG, STRONG, WriteOrder())
+
+
+def outcomes(register: Register, *writes: Write, forgotten: int = 0) -> list[Superseded | None]:
+    return [register.add(each, 20 + at, TERM, each.hlc, forgotten) for at, each in enumerate(writes)]
+
+
+def winner(*writes: Write) -> str:
+    """Return the origin of the last put that takes effect."""
+    pairs = zip(writes, outcomes(after_strong_write(), *writes), strict=True)
+    return ["", *[each.origin.node for each, lost in pairs if lost is None and not each.adds]][-1]
+
+
+@pytest.mark.parametrize(
+    ("seen", "wins"),
+    [
+        (Seen(STRONG - 1, []), False),
+        (Seen(STRONG, []), True),
+        (Seen(0, [], STRONG, TERM), True),
+        (Seen(0, [], STRONG, TERM - 1), False),
+    ],
 )
+@pytest.mark.parametrize("hlc", [1, 1_000])
+def test_write_replaces_a_strong_write_only_if_it_has_seen_it(seen: Seen, wins: bool, hlc: int) -> None:
+    eventual = Write(Origin("a", 1), 1, hlc, 0, b"k", b"v", seen=seen)
+    assert outcomes(after_strong_write(), eventual) == [None if wins else (STRONG_WRITE, STRONG)]
 
 
-def current(hlc: int = 50, node: str = "", revision: int = 10, strong: int = 10) -> Current:
-    """Return a key's current version."""
-    return Current(Stamp(hlc, node, 1), revision, strong)
+@pytest.mark.parametrize("first_change", [b"v", None, 1])
+def test_last_write_of_a_client_wins_with_any_timestamps_in_any_order(first_change: Change) -> None:
+    for stamps in permutations([600, 700, 800]):
+        first = write("a", stamps[0], change=first_change)
+        second = write("b", stamps[1], first)
+        third = write("c", stamps[2], first, second)
+        assert {winner(*order) for order in permutations([first, second, third])} == {"c"}
 
 
-CASES = {
-    "unknown key, base at the GC threshold": (Stamp(1, "a", 1), 5, None, 5, None),
-    "unknown key, base above the GC threshold": (Stamp(1, "a", 1), 6, None, 5, None),
-    "unknown key, base below the GC threshold": (Stamp(99, "a", 1), 4, None, 5, Superseded(HORIZON, 0)),
-    "strong write not seen, newer stamp": (
-        Stamp(99, "a", 1),
-        9,
-        current(),
-        0,
-        Superseded(STRONG_WRITE, 10),
-    ),
-    "strong write seen": (Stamp(51, "a", 1), 10, current(), 0, None),
-    "strong write seen, older stamp": (Stamp(49, "a", 1), 10, current(), 0, Superseded(LATER_WRITE, 10)),
-    "later eventual write": (Stamp(51, "a", 1), 0, current(node="b", strong=0), 0, None),
-    "earlier eventual write": (
-        Stamp(49, "a", 1),
-        0,
-        current(node="b", strong=0),
-        0,
-        Superseded(LATER_WRITE, 10),
-    ),
-    "same clock, larger origin": (Stamp(50, "c", 1), 0, current(node="b", strong=0), 0, None),
-    "same clock, smaller origin": (
-        Stamp(50, "a", 1),
-        0,
-        current(node="b", strong=0),
-        0,
-        Superseded(LATER_WRITE, 10),
-    ),
-    "same clock, later incarnation": (Stamp(50, "b", 2), 0, current(node="b", strong=0), 0, None),
-    "known key below the GC threshold": (Stamp(51, "a", 1), 3, current(node="b", strong=0), 5, None),
-    "strong write not seen, older stamp": (Stamp(49, "a", 1), 9, current(), 0, Superseded(STRONG_WRITE, 10)),
-}
+def test_earlier_write_never_outlasts_a_later_one_whose_origin_knew_less() -> None:
+    first = write("a")
+    second = write("b", 2, first, base=STRONG - 1)
+    assert (winner(first, second), winner(second, first)) == ("b", "")
 
 
-@pytest.mark.parametrize("case", CASES)
-def test_resolve_conflict_matches_the_documented_table(case: str) -> None:
-    """The base revision decides against strong writes, and timestamps decide among eventual writes."""
-    stamp, base, now, gc_threshold, expected = CASES[case]
-    assert resolve_conflict(stamp, base, now, gc_threshold) == expected
+def test_timestamp_and_then_origin_decide_between_concurrent_writes() -> None:
+    writes = [write("a", 700), write("b", 700), write("c", 600)]
+    assert {winner(*order) for order in permutations(writes)} == {"b"}
+
+
+def test_write_that_has_seen_the_entry_of_the_current_version_wins_with_a_lower_timestamp() -> None:
+    assert winner(write("a", 900), write("b", 1, base=20)) == "b"
+
+
+def test_own_increment_does_not_carry_a_put_past_a_strong_write() -> None:
+    assert winner(write("a", base=0, change=1), write("a", base=0)) == ""
+
+
+def test_only_a_write_that_is_older_than_the_forgotten_deletions_is_quarantined() -> None:
+    register = Register(0, Origin("", 0), 0, 7, WriteOrder())
+    old = write("a", 900, base=6)
+    assert outcomes(register, old, write("b", base=7), old, forgotten=7) == [(HORIZON, 0), None, (HORIZON, 0)]
+
+
+def test_forged_vector_does_not_supersede_writes_that_have_seen_its_entry() -> None:
+    forged = write("a", 600, Write(Origin("b", 99), 1, 0, 0, b"k", b""))
+    found = outcomes(after_strong_write(), forged, write("b", 700), write("b", 700, base=20))
+    assert found == [None, (LATER_WRITE, STRONG), None]
+
+
+def test_vector_has_one_write_of_each_of_a_bounded_number_of_nodes() -> None:
+    vector: Vector = []
+    for number in range(40):
+        vector = including(including(vector, Origin(f"n{number}", 1), 9), Origin(f"n{number}", 2), 3)
+    assert len(vector) == rules.SEEN_NODES_MAX
+    assert covers(vector, Origin("n39", 1), 50)
+    assert not covers(vector, Origin("n39", 2), 4)

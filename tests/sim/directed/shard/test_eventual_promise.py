@@ -1,0 +1,262 @@
+"""Tests that acknowledged eventual writes take effect, also at a node that is cut off (invariant 11)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+from unittest.mock import patch
+
+import grpc
+import pytest
+
+from kvapi.v1 import kv_pb2
+from kvclient import AsyncClient, Put, SessionInvalid
+from kvnode import limits
+from kvnode.config.settings import Eventual
+from kvnode.shard.rows import Rows
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.directed.membership.test_handoff import remove
+
+EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
+
+
+def through(cluster: SimulatedCluster, kv: AsyncClient, name: str) -> Any:
+    """Return a context in which the client sends all calls to one node."""
+    return patch.object(kv._context.router, "node_for", lambda *_: cluster.config.cluster.members[name])
+
+
+def rows_of(cluster: SimulatedCluster, name: str = "n1") -> Rows:
+    return cluster.node(name).replicas[0].machine.rows
+
+
+async def put_at(cluster: SimulatedCluster, name: str, key: str, value: str = "site", **more: Any) -> Any:
+    request = kv_pb2.PutRequest(key_text=key, value_text=value, consistency=EVENTUAL, **more)
+    return await cluster.stub(name).Put(request, timeout=2)
+
+
+async def restart(cluster: SimulatedCluster, name: str) -> None:
+    cluster.nodes[name].lose_power()
+    cluster.nodes[name].start()
+    await asyncio.sleep(1)
+
+
+async def healed(cluster: SimulatedCluster, kv: AsyncClient) -> dict[str, str]:
+    """Heal the network, and return all keys once no write is pending."""
+    cluster.network.heal()
+    replicas = [replica for name in cluster.nodes for replica in cluster.node(name).replicas.values()]
+    await cluster.until(lambda: not any(replica.pending_writes.size for replica in replicas))
+    return {item.key.decode(): item.text async for item in kv.range(prefix="")}
+
+
+async def read_mirror(kv: AsyncClient) -> None:
+    async with kv.mirror(prefix="k"):
+        pass
+
+
+WAYS_TO_SEE: dict[str, Callable[[AsyncClient], Awaitable[object]]] = {
+    "put": lambda kv: kv.put("k", "own"),
+    "delete": lambda kv: kv.delete("k"),
+    "delete_prefix": lambda kv: kv.delete_prefix("k"),
+    "transaction": lambda kv: kv.txn().then(*[Put(key, "own") for key in "abck"]).commit(),
+    "get": lambda kv: kv.get("k"),
+    "get_many": lambda kv: kv.get_many(["k"]),
+    "count": lambda kv: kv.count(prefix="k"),
+    "session": lambda kv: kv.session().put("k", "own"),
+    "mirror": read_mirror,
+}
+
+
+@pytest.mark.parametrize("way", WAYS_TO_SEE)
+@on_simulated_cluster(shards=2)
+async def test_write_at_a_cut_off_node_wins_against_what_its_client_has_seen(
+    cluster: SimulatedCluster, kv: AsyncClient, way: str
+) -> None:
+    cluster.cut_off("n3")
+    await cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"k", value=b"other"), timeout=2)
+    await WAYS_TO_SEE[way](kv)
+    with through(cluster, kv, "n3"):
+        await kv.put("k", "last", consistency="eventual")
+    await asyncio.sleep(4)
+    assert (await healed(cluster, kv))["k"] == "last"
+
+
+@on_simulated_cluster()
+async def test_stranded_write_with_a_future_timestamp_does_not_overwrite_its_successor(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """A crash puts the node's clock seconds ahead."""
+    await kv.get("k")
+    cluster.cut_off("n3")
+    await restart(cluster, "n3")
+    for name in ("n3", "n1"):
+        with through(cluster, kv, name):
+            await kv.put("k", name, consistency="eventual")
+    await asyncio.sleep(2)
+    assert await healed(cluster, kv) == {"k": "n1"}
+
+
+@on_simulated_cluster()
+async def test_follower_counts_a_strong_write_that_it_has_received_but_not_applied(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    follower = cluster.node("n3").replicas[0]
+    term = follower.raft.term
+    await kv.get("k")
+    index = follower.raft.log.last_index + 1
+    strong = asyncio.create_task(kv.put("k", "other"))
+    while follower.raft.log.last_index < index:
+        await asyncio.sleep(0.00001)
+    cluster.cut_off("n3")
+    await strong
+    await put_at(cluster, "n3", "k")
+    assert follower.raft.commit < index
+    assert (await healed(cluster, kv), follower.raft.term) == ({"k": "site"}, term)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@on_simulated_cluster()
+async def test_deletions_discard_only_the_writes_of_their_own_keys(
+    cluster: SimulatedCluster, kv: AsyncClient, restarts: bool
+) -> None:
+    long = "x" * 100
+    cluster.cut_off("n3")
+    await kv.put("cache", "v", ttl=0.5)
+    for key in ("new", "deleted", f"{long}1", f"{long}2"):
+        await put_at(cluster, "n3", key)
+    await kv.delete("deleted")
+    await kv.delete(f"{long}2")
+    await asyncio.sleep(5)
+    await put_at(cluster, "n1", "created by both", "centre")
+    await asyncio.sleep(1)
+    await put_at(cluster, "n3", "created by both")
+    assert (rows_of(cluster).tombstones, rows_of(cluster).archive.count) == (0, 3)
+    for name in cluster.nodes if restarts else ():
+        await cluster.node(name).storage.flusher.flush()
+        await restart(cluster, name)
+    await asyncio.sleep(5)
+    assert await healed(cluster, kv) == dict.fromkeys(["new", "created by both", f"{long}1"], "site")
+    await cluster.until(lambda: not any(rows_of(cluster, name).archive.count for name in cluster.nodes), 5)
+
+
+@on_simulated_cluster()
+async def test_node_that_forgets_its_commit_index_in_a_crash_still_creates_keys(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await kv.delete("unrelated")
+    await cluster.until(lambda: rows_of(cluster).archive.forgotten)
+    cluster.cut_off("n3")
+    await restart(cluster, "n3")
+    assert cluster.node("n3").replicas[0].applied < rows_of(cluster).archive.forgotten
+    await put_at(cluster, "n3", "new")
+    assert await healed(cluster, kv) == {"new": "site"}
+
+
+@pytest.mark.parametrize("limit", [{"tombstone_retention_s": 10}, {"tombstone_size_bytes_max": 2_000}])
+@on_simulated_cluster()
+async def test_write_that_outlives_the_archive_is_quarantined_after_a_warning(
+    cluster: SimulatedCluster, kv: AsyncClient, limit: dict[str, Any]
+) -> None:
+    retention = cluster.node("n1").storage.tombstone_retention
+    retention._settings = Eventual(**limit)
+    replica = cluster.node("n1").replicas[0]
+    cluster.cut_off("n3")
+    await put_at(cluster, "n3", "key/0")
+    ratios = []
+    for number in range(20):
+        await kv.delete(f"key/{number}")
+        await asyncio.sleep(1)
+        ratios.append((retention.usage(replica).ratio, rows_of(cluster).archive.forgotten))
+    assert any(0.5 <= ratio < 1 and not forgotten for ratio, forgotten in ratios)
+    assert retention.usage(replica) == (1.0, ("n3",))
+    assert rows_of(cluster).archive.count <= 12
+    assert await healed(cluster, kv) == {}
+    assert [write.value for _, write in replica.machine.eventual.quarantine.writes_after(0)] == [b"site"]
+    await cluster.until(lambda: retention.usage(replica) == (0.0, ()))
+
+
+@on_simulated_cluster()
+async def test_cut_off_node_updates_a_key_beyond_the_limits_and_across_restarts(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    cluster.cut_off("n3")
+    with patch.multiple(limits, PENDING_OVERWRITTEN_MAX=4, PENDING_EVENTUAL_PER_KEY_MAX=40):
+        for number in range(150):
+            await put_at(cluster, "n3", "status", str(number))
+            if number % 10 == 0:
+                await put_at(cluster, "n3", f"order/{number}")
+            if number % 23 == 0:
+                await cluster.node("n3").storage.flusher.flush()
+            if number % 50 == 49:
+                await restart(cluster, "n3")
+            await asyncio.sleep(0.05)
+    orders = {f"order/{number}": "site" for number in range(0, 150, 10)}
+    assert await healed(cluster, kv) == {"status": "149", **orders}
+
+
+@on_simulated_cluster()
+async def test_session_waits_for_the_write_that_replaces_its_coalesced_one(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    cluster.cut_off("n3")
+    token = (await put_at(cluster, "n3", "status", "first")).served.session
+    await put_at(cluster, "n3", "other")
+    await put_at(cluster, "n3", "status", "second")
+    await asyncio.sleep(1)
+    pending = cluster.node("n3").replicas[0].pending_writes
+    with patch.object(limits, "PENDING_OVERWRITTEN_MAX", 0):
+        pending.coalesce(cluster.loop.now)
+    (batch,) = pending.batches_for("n1", "", 1, 1_000, cluster.loop.now)
+    cluster.node("n1").replicas[0].on_eventual(batch, cluster.loop.create_future(), cluster.loop.now)
+    cluster.node("n1").storage.driver.wake(0)
+    read = kv_pb2.GetRequest(key=b"status", consistency=kv_pb2.CONSISTENCY_SESSION, session=token)
+    for name in ("n1", "n2"):
+        with pytest.raises(grpc.RpcError):
+            await cluster.stub(name).Get(read, timeout=1)
+    assert await kv.get("other") is not None
+    await healed(cluster, kv)
+    assert (await cluster.stub("n2").Get(read, timeout=1)).value == b"second"
+
+
+@pytest.mark.parametrize("name", ["n1", "n3"])
+@on_simulated_cluster()
+async def test_cut_off_node_hides_stored_and_pending_keys_when_their_ttl_has_ended(
+    cluster: SimulatedCluster, kv: AsyncClient, name: str
+) -> None:
+    async def visible() -> list[str]:
+        with through(cluster, kv, name):
+            keys = [item.key.decode() async for item in kv.range(prefix="", consistency="eventual")]
+            assert await kv.count(prefix="", consistency="eventual") == len(keys)
+            assert (await kv.session().get("stored") is not None) == ("stored" in keys)
+        return keys
+
+    await kv.put("stored", "v", ttl=5)
+    await asyncio.sleep(0.3)
+    cluster.cut_off(name)
+    await put_at(cluster, name, "pending", ttl_ms=5_000)
+    await put_at(cluster, name, "later", ttl_ms=20_000)
+    await asyncio.sleep(4.5)
+    assert await visible() == ["later", "pending", "stored"]
+    await asyncio.sleep(1)
+    assert await visible() == ["later"]
+    await asyncio.sleep(4)
+    assert await healed(cluster, kv) == {"later": "site"}
+    later = await kv.get("later")
+    assert later is not None
+    assert 8 < (later.ttl_remaining or 0) < 11
+
+
+@on_simulated_cluster(nodes=4)
+async def test_session_whose_write_was_lost_with_a_removed_member_is_invalid(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    name = max(cluster.node("n1").map.replicas[0])
+    cluster.cut_off(name)
+    session = kv.session((await put_at(cluster, name, "cart")).served.session)
+    cluster.nodes[name].lose_power()
+    await asyncio.sleep(5)
+    await remove(cluster, name, lost=True)
+    await cluster.until(lambda: all(name not in cluster.node(sim.name).map.members for sim in cluster.live()))
+    for sim in cluster.live():
+        with through(cluster, kv, sim.name), pytest.raises(SessionInvalid, match=f"{name} had not"):
+            await session.get("price", timeout=0.5)
