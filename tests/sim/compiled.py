@@ -46,7 +46,7 @@ HOOKED = {
         ),
     ),
     "kvnode/shard/result_recorder.py": ("ResultRecorder", ("record",)),
-    "kvnode/shard/row_writer.py": ("RowWriter", ("collect", "write")),
+    "kvnode/shard/row_writer.py": ("RowWriter", ("write",)),
     "kvnode/shard/state_machine.py": ("StateMachine", ("apply", "reload")),
     "kvnode/storage/wal.py": ("Wal", ("truncate", "write")),
 }

@@ -608,9 +608,7 @@ class Simulation:
             applied = [
                 w for _, writes in sorted(world.checker.applied.get(shard, {}).items()) for w in writes
             ]
-            found += check_eventual_contract(
-                outcomes.get(shard, []), applied, horizons=world.checker.horizons.get(shard, ())
-            )
+            found += check_eventual_contract(outcomes.get(shard, []), applied)
             found += check_acknowledged_applied(
                 (o for o in workload.history.operations if o.shard == shard and o.outcome == "ok"), applied
             )

@@ -19,7 +19,10 @@ SECOND = "0.n2.1.1"
 def _world(stamps: dict[str, Timestamps], clamped_tokens: tuple[str, ...] = ()) -> Any:
     applied = [SimpleNamespace(operation_id=name, hlc=stamped.counted) for name, stamped in stamps.items()]
     checker: Any = SimpleNamespace(
-        stamps=stamps, applied={0: {1: applied}}, _clamped_tokens=dict.fromkeys(clamped_tokens)
+        stamps=stamps,
+        coalesced=set(),
+        applied={0: {1: applied}},
+        _clamped_tokens=dict.fromkeys(clamped_tokens),
     )
     checker.was_clamped = lambda operation: InvariantChecker.was_clamped(checker, operation)
     return SimpleNamespace(checker=checker, nodes={}, counts=Counter())
@@ -71,11 +74,11 @@ def test_session_that_misses_its_write_is_detected(
     [(Timestamps(11, 11), Timestamps(11, 11), (SECOND,)), (Timestamps(50, 20), Timestamps(60, 20), ())],
     ids=["session timestamp clamped", "write timestamp clamped"],
 )
-def test_write_with_a_clamped_timestamp_may_lose(
+def test_write_with_a_clamped_timestamp_must_still_be_read(
     first: Timestamps, second: Timestamps, clamped: tuple[str, ...]
 ) -> None:
     """The second write's timestamp was clamped, so the first write may have the later one."""
-    assert not check_read_your_writes(_world({FIRST: first, SECOND: second}, clamped), _workload(_read()))
+    assert check_read_your_writes(_world({FIRST: first, SECOND: second}, clamped), _workload(_read()))
 
 
 @pytest.mark.parametrize(("clock", "is_found"), [(9, True), (11, False)])
@@ -93,10 +96,9 @@ def test_unacknowledged_write_may_win_only_with_a_later_timestamp(clock: int, is
     )
 
 
-def test_session_read_of_a_state_after_its_write_passes() -> None:
-    """The read may show a later write, because that state includes the session's own."""
+def test_earlier_write_that_overwrites_a_later_one_is_detected() -> None:
     world = _world({FIRST: Timestamps(10, 10), SECOND: Timestamps(11, 11)})
-    assert not check_read_your_writes(world, _workload(_read(tentative=False, revision=8)))
+    assert check_read_your_writes(world, _workload(_read(tentative=False, revision=8)))
 
 
 def test_session_write_older_than_its_read_is_detected() -> None:

@@ -250,13 +250,15 @@ async def test_cut_off_node_hides_stored_and_pending_keys_when_their_ttl_has_end
 async def test_session_whose_write_was_lost_with_a_removed_member_is_invalid(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    name = max(cluster.node("n1").map.replicas[0])
+    name = max(cluster.node("n1").core.shard_map.replicas[0])
     cluster.cut_off(name)
     session = kv.session((await put_at(cluster, name, "cart")).served.session)
     cluster.nodes[name].lose_power()
     await asyncio.sleep(5)
     await remove(cluster, name, lost=True)
-    await cluster.until(lambda: all(name not in cluster.node(sim.name).map.members for sim in cluster.live()))
+    await cluster.until(
+        lambda: all(name not in cluster.node(sim.name).core.shard_map.members for sim in cluster.live())
+    )
     for sim in cluster.live():
         with through(cluster, kv, sim.name), pytest.raises(SessionInvalid, match=f"{name} had not"):
             await session.get("price", timeout=0.5)
