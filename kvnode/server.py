@@ -34,6 +34,7 @@ from kvnode.api.health import KV_SERVICE, HealthService
 from kvnode.api.listener import Listener
 from kvnode.api.members_admin import MapChangeClient, MembersAdmin
 from kvnode.api.peer_service import PeerService
+from kvnode.api.quarantine_admin import QuarantineAdmin
 from kvnode.api.reflection import Reflection
 from kvnode.api.shard_admin import ShardAdmin
 from kvnode.api.status import StatusHandlers
@@ -82,6 +83,7 @@ def build_metrics(node: Node, process_collectors: Sequence[collectors.Collector]
         partial(collectors.collect_transactions, node.replicas, serving.two_phase.pushes),
         partial(collectors.collect_watches, serving.watches),
         partial(collectors.collect_expiry, node.replicas),
+        partial(collectors.collect_retention, node.replicas, storage.tombstone_retention),
         partial(
             collectors.collect_storage,
             node.me.node,
@@ -136,6 +138,7 @@ def build_cluster_service(node: Node, authenticator: Authenticator, metrics: Met
             wal=core.wal,
             store=env.store,
             space=storage.space,
+            tombstone_retention=storage.tombstone_retention,
             compaction=storage.compaction,
             scrubber=node.peers.scrubber,
             snapshot_progress=node.peers.snapshots.progress,
@@ -144,6 +147,13 @@ def build_cluster_service(node: Node, authenticator: Authenticator, metrics: Met
             etcd_ports={name: _etcd_port_status(node, name) for name in node.config.etcd.listen},
         ),
         shards=_shard_admin(node),
+        quarantine=QuarantineAdmin(
+            me=node.me.node,
+            loop=env.loop,
+            shard_map=core.shard_map,
+            replicas=node.replicas,
+            services=serving.kv.services,
+        ),
         members=MembersAdmin(
             controller=node.membership.controller,
             changes=_map_change_client(node),

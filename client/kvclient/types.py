@@ -69,7 +69,7 @@ class WriteState(_ProtocolEnum):
     APPLIED = 2
     """The write took effect."""
     SUPERSEDED = 3
-    """The write took no effect, because the key had a newer write."""
+    """The write took no effect. `SupersededReason` lists the causes."""
     SETTLED = 4
     """The write is in the log, but too old for the node to know whether it was applied or superseded."""
     UNKNOWN = 5
@@ -81,9 +81,13 @@ class SupersededReason(_ProtocolEnum):
 
     NONE = 0
     STRONG_WRITE = 1
+    """The key had a strong write that neither the client nor the accepting replica had seen."""
     LATER_WRITE = 2
+    """Another eventual write of the key had seen this one, or was concurrent and had a higher timestamp."""
     HORIZON = 3
+    """The write was older than the deletions that the shard remembers. Its value is kept in quarantine."""
     NOT_A_NUMBER = 4
+    """The write was an increment, and the value was not an integer or the sum was out of range."""
 
 
 WriteConsistency = Consistency | Literal["strong", "eventual"]

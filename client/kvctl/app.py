@@ -55,6 +55,7 @@ COMMANDS = {
     "lease": "lease",
     "txn": "txn",
     "node": "node",
+    "quarantine": "quarantine",
     "etcd": "etcd",
     "trace": "trace",
     "fault": "fault",

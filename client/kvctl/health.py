@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvcommon.member_names import node_of
 from kvctl.cli.errors import NO_ANSWER, CliError, ExitCode, successes
-from kvctl.cli.format import enum_name, numbers_text
+from kvctl.cli.format import count_text, enum_name, numbers_text
 from kvctl.cli.format_status import degraded_text, used_text
 
 if TYPE_CHECKING:
@@ -20,6 +20,8 @@ LAG_ENTRIES_MAX = 1_000
 """The lag in entries up to which a follower counts as caught up. Under load, some lag is normal."""
 FAULT_TOLERANT_REPLICAS_MIN = 3
 """The number of replicas that a shard needs to stay available while one is stopped."""
+RETENTION_WARNING_RATIO = 0.5
+"""The used part of a shard's memory of deletions at which this check warns, as the node's log does."""
 POLL_INTERVAL_S = 0.2
 HEARD_WAIT_S = 1.0
 """The longest wait for evidence that a node which kvctl cannot reach still responds to its peers."""
@@ -199,6 +201,50 @@ def _member_warnings(members: Sequence[cluster_pb2.Member], heard: Collection[st
     return warnings
 
 
+def _retention_warnings(
+    statuses: Mapping[str, cluster_pb2.StatusResponse], leaders: Mapping[int, _Leader]
+) -> list[str]:
+    """Describe the shards that forget, or will soon forget, deletions that absent members have not seen."""
+    led = [
+        shard
+        for number, leader in sorted(leaders.items())
+        for shard in statuses[leader.name].shards
+        if shard.shard == number and shard.tombstone_retention_ratio >= RETENTION_WARNING_RATIO
+    ]
+
+    def subject(shards: Sequence[cluster_pb2.ShardStatus]) -> str:
+        members = sorted({name for shard in shards for name in shard.awaited_members})
+        numbers = numbers_text([shard.shard for shard in shards])
+        return f"the memory of deletions for {', '.join(members)} in shard{'s' * (len(shards) > 1)} {numbers}"
+
+    warnings = []
+    if exhausted := [shard for shard in led if shard.tombstone_retention_ratio >= 1]:
+        warnings.append(
+            f"{subject(exhausted)} is exhausted, so their eventual writes may be quarantined: "
+            "reconnect or remove these members"
+        )
+    if filling := [shard for shard in led if shard.tombstone_retention_ratio < 1]:
+        percent = int(100 * max(shard.tombstone_retention_ratio for shard in filling))
+        warnings.append(
+            f"{subject(filling)} is {percent}% used: reconnect or remove these members, or raise "
+            "eventual.tombstone_retention_s and eventual.tombstone_size_bytes_max"
+        )
+    return warnings
+
+
+def _quarantine_warnings(statuses: Mapping[str, cluster_pb2.StatusResponse]) -> list[str]:
+    """Report the quarantined writes according to the most up-to-date replica of each shard."""
+    replicas = [shard for status in statuses.values() for shard in status.shards]
+    replicas.sort(key=lambda replica: replica.applied_index)
+    count = sum({replica.shard: replica.quarantined for replica in replicas}.values())
+    if not count:
+        return []
+    return [
+        f"the quarantine holds {count_text(count, 'eventual write')} that took no effect: "
+        "run kvctl quarantine export, and then kvctl quarantine discard"
+    ]
+
+
 def _state_problem(
     name: str, response: cluster_pb2.StatusResponse, state: str, leaders: Mapping[int, _Leader]
 ) -> str:
@@ -252,6 +298,8 @@ def evaluate_health(
     members = [*heard.values(), *(status.node for status in successes(responses).values())]
     problems += [degraded_text(member) for member in members if member.degraded]
     warnings = [*topology.warnings, *_member_warnings(members, heard)]
+    warnings += _retention_warnings(successes(responses), leaders)
+    warnings += _quarantine_warnings(successes(responses))
     nodes: list[dict[str, Any]] = []
     for name, response in responses.items():
         lags = {number: leader.lag[name] for number, leader in leaders.items() if name in leader.lag}

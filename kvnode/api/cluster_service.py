@@ -12,6 +12,7 @@ from kvapi.v1 import cluster_pb2, cluster_pb2_grpc, observability_pb2
 from kvnode.api.activity import ActivityHandler
 from kvnode.api.diagnostics import DiagnosticsHandlers
 from kvnode.api.members_admin import MembersAdmin
+from kvnode.api.quarantine_admin import QuarantineAdmin
 from kvnode.api.shard_admin import ShardAdmin
 from kvnode.api.status import StatusHandlers
 from kvnode.api.topology import TopologyHandlers
@@ -32,6 +33,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
     topology: TopologyHandlers
     status: StatusHandlers
     shards: ShardAdmin
+    quarantine: QuarantineAdmin
     members: MembersAdmin
     transactions: TransactionAdmin
     diagnostics: DiagnosticsHandlers
@@ -66,6 +68,18 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
     ) -> cluster_pb2.SupersededResponse:
         """List the eventual writes that were superseded."""
         return await self._serve(self.shards.superseded, request, context)
+
+    async def Quarantined(
+        self, request: cluster_pb2.QuarantinedRequest, context: Any
+    ) -> cluster_pb2.QuarantinedResponse:
+        """Return a page of a shard's quarantined writes."""
+        return await self._serve(self.quarantine.read, request, context)
+
+    async def DiscardQuarantined(
+        self, request: cluster_pb2.DiscardQuarantinedRequest, context: Any
+    ) -> cluster_pb2.DiscardQuarantinedResponse:
+        """Discard a shard's oldest quarantined writes."""
+        return await self._serve(self.quarantine.discard, request, context)
 
     async def Events(self, request: cluster_pb2.EventsRequest, context: Any) -> cluster_pb2.EventsResponse:
         """List the recent changes of node states."""

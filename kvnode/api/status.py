@@ -20,6 +20,7 @@ from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.compaction import Compaction
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.space import Space
+from kvnode.runtime.tombstone_retention import TombstoneRetention
 from kvnode.security.authenticator import Authenticator
 from kvnode.shard.replica import Replica
 from kvnode.storage.disk import Disk
@@ -46,6 +47,7 @@ class StatusHandlers:
     wal: Wal
     store: Store
     space: Space
+    tombstone_retention: TombstoneRetention
     compaction: Compaction
     scrubber: Scrubber
     snapshot_progress: SnapshotProgress
@@ -126,6 +128,7 @@ class StatusHandlers:
     def _shard_status(self, replica: Replica) -> cluster_pb2.ShardStatus:
         raft = replica.raft
         machine = replica.machine
+        retention = self.tombstone_retention.usage(replica)
         return cluster_pb2.ShardStatus(
             shard=replica.shard,
             role=ROLES[raft.role],
@@ -141,4 +144,9 @@ class StatusHandlers:
             superseded=machine.eventual.superseded_total,
             keys=machine.rows.keys,
             lag={peer: raft.lag(peer) for peer in raft.progress},
+            archived_tombstones=machine.rows.archive.count,
+            archived_tombstones_size_bytes=machine.rows.archive.size_bytes,
+            tombstone_retention_ratio=retention.ratio,
+            awaited_members=retention.awaited,
+            quarantined=machine.eventual.quarantine.count,
         )

@@ -36,6 +36,7 @@ from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import Flusher
 from kvnode.runtime.node_status import NodeStatus
 from kvnode.runtime.space import Space
+from kvnode.runtime.tombstone_retention import TombstoneRetention
 from kvnode.security.authenticator import Authenticator
 from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
@@ -268,6 +269,16 @@ def collect_expiry(replicas: Replicas) -> Iterator[Sample]:
     yield Sample(
         families.TOMBSTONES, (), sum(replica.machine.rows.tombstones for replica in replicas.values())
     )
+
+
+def collect_retention(replicas: Replicas, retention: TombstoneRetention) -> Iterator[Sample]:
+    """Yield what the shards remember for absent members, and the writes that have outlived it."""
+    archives = [replica.machine.rows.archive for replica in replicas.values()]
+    yield Sample(families.ARCHIVED, (), sum(archive.count for archive in archives))
+    yield Sample(families.ARCHIVED_SIZE, (), sum(archive.size_bytes for archive in archives))
+    for shard, replica in replicas.items():
+        yield Sample(families.RETENTION_USED, (str(shard),), retention.usage(replica).ratio)
+        yield Sample(families.QUARANTINED, (str(shard),), replica.machine.eventual.quarantine.count)
 
 
 def collect_security(authenticator: Authenticator) -> Iterator[Sample]:

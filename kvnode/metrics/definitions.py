@@ -224,6 +224,20 @@ SUPERSEDED = _counter(
     "Eventual writes that had no effect since the shard was created. Every replica counts all of them.",
     "shard",
 )
+QUARANTINED = _gauge(
+    "kvnode_quarantined_writes",
+    "Eventual writes that outlived the shard's memory of deletions. Every replica counts all of them.",
+    "shard",
+)
+ARCHIVED = _gauge(
+    "kvnode_archived_tombstones", "Deletions that this node's replicas remember for absent members."
+)
+ARCHIVED_SIZE = _gauge("kvnode_archived_tombstones_size_bytes", "Size of this node's archived tombstones.")
+RETENTION_USED = _gauge(
+    "kvnode_tombstone_retention_ratio",
+    "Used part of the time or space for archived tombstones, whichever is larger. Followers report 0.",
+    "shard",
+)
 PREPARED = _gauge(
     "kvnode_transactions_prepared", "Prepared transactions that hold locks in shards that this node leads."
 )

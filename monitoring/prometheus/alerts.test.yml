@@ -233,3 +233,30 @@ tests:
         exp_samples:
           - labels: '{alertname="KvnodeWritesThrottled", instance="a"}'
             value: 1
+
+  - name: the memory of deletions runs out, and writes stay quarantined until they are discarded
+    interval: 1m
+    input_series:
+      - series: kvnode_tombstone_retention_ratio{instance="a", shard="0"}
+        values: "0.49 0.5 1 0 0"
+      - series: kvnode_tombstone_retention_ratio{instance="b", shard="0"}
+        values: "0x4"
+      - series: kvnode_quarantined_writes{instance="a", shard="0"}
+        values: "0 0 0 1 0"
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 0m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 1m
+        exp_samples:
+          - labels: '{alertname="KvnodeTombstoneRetentionHalfUsed"}'
+            value: 1
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - labels: '{alertname="KvnodeWritesQuarantined"}'
+            value: 1
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []

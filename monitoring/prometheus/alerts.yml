@@ -338,6 +338,26 @@ groups:
             disk or faulty memory, so check both.
           runbook: docs/operations/alerts.md#a-stored-row-is-corrupt
 
+      - alert: KvnodeTombstoneRetentionHalfUsed
+        expr: max(kvnode_tombstone_retention_ratio) >= 0.5
+        labels: { severity: warning }
+        annotations:
+          summary: a shard has used at least half of its memory of deletions for absent members
+          description: >-
+            Once it is exhausted, the eventual writes of those members may be quarantined. `kvctl health`
+            names the members. Reconnect or remove them.
+          runbook: docs/operations/alerts.md#the-memory-of-deletions-is-running-out
+
+      - alert: KvnodeWritesQuarantined
+        expr: max(kvnode_quarantined_writes) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: acknowledged eventual writes are in quarantine
+          description: >-
+            The writes were older than the deletions that their shard remembers, and took no effect. Save
+            them with `kvctl quarantine export`, and then run `kvctl quarantine discard`.
+          runbook: docs/operations/alerts.md#eventual-writes-are-quarantined
+
       - alert: KvnodeBackupTooOld
         expr: abs(time() - max(kvnode_last_backup_timestamp_seconds)) > 13 * 3600
         for: 15m

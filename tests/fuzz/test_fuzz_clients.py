@@ -144,6 +144,8 @@ def test_arbitrary_admin_requests_stop_no_node(sent: list[tuple[str, Any]]) -> N
                 "CompactRequest": service.status.compact,
                 "TransferLeadershipRequest": service.shards.transfer_leadership,
                 "SupersededRequest": service.shards.superseded,
+                "QuarantinedRequest": service.quarantine.read,
+                "DiscardQuarantinedRequest": service.quarantine.discard,
                 "EventsRequest": service.diagnostics.events,
                 "TransactionsRequest": service.transactions.list,
                 "ResolveTransactionRequest": service.transactions.resolve,

@@ -96,6 +96,7 @@ MAY_CALL = {
     },
     "Cluster.Compact": {"operator", "admin", "n2"},
     "Fault.AdvanceLeaseTime Keyspaces.ChangeKeyspace": {"admin"},
+    "Cluster.Quarantined Cluster.DiscardQuarantined": {"admin"},
     "Keyspaces.Keyspace Keyspaces.KeepAlive": {"auditor", "admin", "n2"},
     "Cluster.ChangeMembers Access.ListAccess Access.ChangeAccess Fault.InjectFault Fault.Heal": {"admin"},
 }

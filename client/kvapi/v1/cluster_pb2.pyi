@@ -129,7 +129,7 @@ class StatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class ShardStatus(_message.Message):
-    __slots__ = ("shard", "role", "term", "leader", "last_index", "commit_index", "applied_index", "flushed_index", "first_index", "state_hash", "pending_eventual", "superseded", "keys", "lag")
+    __slots__ = ("shard", "role", "term", "leader", "last_index", "commit_index", "applied_index", "flushed_index", "first_index", "state_hash", "pending_eventual", "superseded", "keys", "lag", "archived_tombstones", "archived_tombstones_size_bytes", "tombstone_retention_ratio", "awaited_members", "quarantined")
     class LagEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -151,6 +151,11 @@ class ShardStatus(_message.Message):
     SUPERSEDED_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
     LAG_FIELD_NUMBER: _ClassVar[int]
+    ARCHIVED_TOMBSTONES_FIELD_NUMBER: _ClassVar[int]
+    ARCHIVED_TOMBSTONES_SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    TOMBSTONE_RETENTION_RATIO_FIELD_NUMBER: _ClassVar[int]
+    AWAITED_MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    QUARANTINED_FIELD_NUMBER: _ClassVar[int]
     shard: int
     role: _kv_pb2.Role
     term: int
@@ -165,7 +170,12 @@ class ShardStatus(_message.Message):
     superseded: int
     keys: int
     lag: _containers.ScalarMap[str, int]
-    def __init__(self, shard: _Optional[int] = ..., role: _Optional[_Union[_kv_pb2.Role, str]] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ..., last_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., flushed_index: _Optional[int] = ..., first_index: _Optional[int] = ..., state_hash: _Optional[int] = ..., pending_eventual: _Optional[int] = ..., superseded: _Optional[int] = ..., keys: _Optional[int] = ..., lag: _Optional[_Mapping[str, int]] = ...) -> None: ...
+    archived_tombstones: int
+    archived_tombstones_size_bytes: int
+    tombstone_retention_ratio: float
+    awaited_members: _containers.RepeatedScalarFieldContainer[str]
+    quarantined: int
+    def __init__(self, shard: _Optional[int] = ..., role: _Optional[_Union[_kv_pb2.Role, str]] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ..., last_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., flushed_index: _Optional[int] = ..., first_index: _Optional[int] = ..., state_hash: _Optional[int] = ..., pending_eventual: _Optional[int] = ..., superseded: _Optional[int] = ..., keys: _Optional[int] = ..., lag: _Optional[_Mapping[str, int]] = ..., archived_tombstones: _Optional[int] = ..., archived_tombstones_size_bytes: _Optional[int] = ..., tombstone_retention_ratio: _Optional[float] = ..., awaited_members: _Optional[_Iterable[str]] = ..., quarantined: _Optional[int] = ...) -> None: ...
 
 class EtcdPortStatus(_message.Message):
     __slots__ = ("address", "access", "requires_certificate")
@@ -636,3 +646,53 @@ class NodesResponse(_message.Message):
     leader_zone: str
     warnings: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, epoch: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[NodeShards, _Mapping]]] = ..., copies: _Optional[int] = ..., moving: _Optional[int] = ..., waits_for: _Optional[str] = ..., level: _Optional[int] = ..., level_max: _Optional[int] = ..., leader_zone: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class QuarantinedRequest(_message.Message):
+    __slots__ = ("shard", "after", "limit")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    after: int
+    limit: int
+    def __init__(self, shard: _Optional[int] = ..., after: _Optional[int] = ..., limit: _Optional[int] = ...) -> None: ...
+
+class QuarantinedWrite(_message.Message):
+    __slots__ = ("number", "key", "value", "deletion", "hlc", "ttl_left_ms")
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    DELETION_FIELD_NUMBER: _ClassVar[int]
+    HLC_FIELD_NUMBER: _ClassVar[int]
+    TTL_LEFT_MS_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    key: bytes
+    value: bytes
+    deletion: bool
+    hlc: int
+    ttl_left_ms: int
+    def __init__(self, number: _Optional[int] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., deletion: bool = ..., hlc: _Optional[int] = ..., ttl_left_ms: _Optional[int] = ...) -> None: ...
+
+class QuarantinedResponse(_message.Message):
+    __slots__ = ("writes", "count", "last_number")
+    WRITES_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    LAST_NUMBER_FIELD_NUMBER: _ClassVar[int]
+    writes: _containers.RepeatedCompositeFieldContainer[QuarantinedWrite]
+    count: int
+    last_number: int
+    def __init__(self, writes: _Optional[_Iterable[_Union[QuarantinedWrite, _Mapping]]] = ..., count: _Optional[int] = ..., last_number: _Optional[int] = ...) -> None: ...
+
+class DiscardQuarantinedRequest(_message.Message):
+    __slots__ = ("shard", "up_to")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    UP_TO_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    up_to: int
+    def __init__(self, shard: _Optional[int] = ..., up_to: _Optional[int] = ...) -> None: ...
+
+class DiscardQuarantinedResponse(_message.Message):
+    __slots__ = ("remaining",)
+    REMAINING_FIELD_NUMBER: _ClassVar[int]
+    remaining: int
+    def __init__(self, remaining: _Optional[int] = ...) -> None: ...

@@ -101,6 +101,16 @@ class ClusterStub(object):
                 request_serializer=kvapi_dot_v1_dot_observability__pb2.ActivityRequest.SerializeToString,
                 response_deserializer=kvapi_dot_v1_dot_observability__pb2.ActivityResponse.FromString,
                 )
+        self.Quarantined = channel.unary_unary(
+                '/kvapi.v1.Cluster/Quarantined',
+                request_serializer=kvapi_dot_v1_dot_cluster__pb2.QuarantinedRequest.SerializeToString,
+                response_deserializer=kvapi_dot_v1_dot_cluster__pb2.QuarantinedResponse.FromString,
+                )
+        self.DiscardQuarantined = channel.unary_unary(
+                '/kvapi.v1.Cluster/DiscardQuarantined',
+                request_serializer=kvapi_dot_v1_dot_cluster__pb2.DiscardQuarantinedRequest.SerializeToString,
+                response_deserializer=kvapi_dot_v1_dot_cluster__pb2.DiscardQuarantinedResponse.FromString,
+                )
 
 
 class ClusterServicer(object):
@@ -234,6 +244,22 @@ class ClusterServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Quarantined(self, request, context):
+        """Returns a page of a shard's quarantined eventual writes, which were older than the deletions that the
+        shard remembered. The read is linearizable. A node without a replica of the shard returns UNAVAILABLE.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DiscardQuarantined(self, request, context):
+        """Discards a shard's oldest quarantined writes, even if the store is full. Only the leader accepts the
+        call, which is safe to repeat.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ClusterServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -321,6 +347,16 @@ def add_ClusterServicer_to_server(servicer, server):
                     servicer.Activity,
                     request_deserializer=kvapi_dot_v1_dot_observability__pb2.ActivityRequest.FromString,
                     response_serializer=kvapi_dot_v1_dot_observability__pb2.ActivityResponse.SerializeToString,
+            ),
+            'Quarantined': grpc.unary_unary_rpc_method_handler(
+                    servicer.Quarantined,
+                    request_deserializer=kvapi_dot_v1_dot_cluster__pb2.QuarantinedRequest.FromString,
+                    response_serializer=kvapi_dot_v1_dot_cluster__pb2.QuarantinedResponse.SerializeToString,
+            ),
+            'DiscardQuarantined': grpc.unary_unary_rpc_method_handler(
+                    servicer.DiscardQuarantined,
+                    request_deserializer=kvapi_dot_v1_dot_cluster__pb2.DiscardQuarantinedRequest.FromString,
+                    response_serializer=kvapi_dot_v1_dot_cluster__pb2.DiscardQuarantinedResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -619,5 +655,39 @@ class Cluster(object):
         return grpc.experimental.unary_unary(request, target, '/kvapi.v1.Cluster/Activity',
             kvapi_dot_v1_dot_observability__pb2.ActivityRequest.SerializeToString,
             kvapi_dot_v1_dot_observability__pb2.ActivityResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def Quarantined(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/kvapi.v1.Cluster/Quarantined',
+            kvapi_dot_v1_dot_cluster__pb2.QuarantinedRequest.SerializeToString,
+            kvapi_dot_v1_dot_cluster__pb2.QuarantinedResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def DiscardQuarantined(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/kvapi.v1.Cluster/DiscardQuarantined',
+            kvapi_dot_v1_dot_cluster__pb2.DiscardQuarantinedRequest.SerializeToString,
+            kvapi_dot_v1_dot_cluster__pb2.DiscardQuarantinedResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

@@ -83,6 +83,14 @@ class ClusterStub:
     the caller may see them. The node samples only for a minute after each call, so the first response is
     empty.
     """
+    Quarantined: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.QuarantinedRequest, _cluster_pb2.QuarantinedResponse]
+    """Returns a page of a shard's quarantined eventual writes, which were older than the deletions that the
+    shard remembered. The read is linearizable. A node without a replica of the shard returns UNAVAILABLE.
+    """
+    DiscardQuarantined: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.DiscardQuarantinedRequest, _cluster_pb2.DiscardQuarantinedResponse]
+    """Discards a shard's oldest quarantined writes, even if the store is full. Only the leader accepts the
+    call, which is safe to repeat.
+    """
 
 @_typing.type_check_only
 class ClusterAsyncStub(ClusterStub):
@@ -135,6 +143,14 @@ class ClusterAsyncStub(ClusterStub):
     """Returns the busiest and most contended keys and users in this node's sample of recent requests, as far as
     the caller may see them. The node samples only for a minute after each call, so the first response is
     empty.
+    """
+    Quarantined: _aio.UnaryUnaryMultiCallable[_cluster_pb2.QuarantinedRequest, _cluster_pb2.QuarantinedResponse]  # type: ignore[assignment]
+    """Returns a page of a shard's quarantined eventual writes, which were older than the deletions that the
+    shard remembered. The read is linearizable. A node without a replica of the shard returns UNAVAILABLE.
+    """
+    DiscardQuarantined: _aio.UnaryUnaryMultiCallable[_cluster_pb2.DiscardQuarantinedRequest, _cluster_pb2.DiscardQuarantinedResponse]  # type: ignore[assignment]
+    """Discards a shard's oldest quarantined writes, even if the store is full. Only the leader accepts the
+    call, which is safe to repeat.
     """
 
 class ClusterServicer(metaclass=_abc_1.ABCMeta):
@@ -287,6 +303,26 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         """Returns the busiest and most contended keys and users in this node's sample of recent requests, as far as
         the caller may see them. The node samples only for a minute after each call, so the first response is
         empty.
+        """
+
+    @_abc_1.abstractmethod
+    def Quarantined(
+        self,
+        request: _cluster_pb2.QuarantinedRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.QuarantinedResponse, _abc.Awaitable[_cluster_pb2.QuarantinedResponse]]:
+        """Returns a page of a shard's quarantined eventual writes, which were older than the deletions that the
+        shard remembered. The read is linearizable. A node without a replica of the shard returns UNAVAILABLE.
+        """
+
+    @_abc_1.abstractmethod
+    def DiscardQuarantined(
+        self,
+        request: _cluster_pb2.DiscardQuarantinedRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.DiscardQuarantinedResponse, _abc.Awaitable[_cluster_pb2.DiscardQuarantinedResponse]]:
+        """Discards a shard's oldest quarantined writes, even if the store is full. Only the leader accepts the
+        call, which is safe to repeat.
         """
 
 def add_ClusterServicer_to_server(servicer: ClusterServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -114,7 +114,12 @@ def transfer_leader(
 
 @command(app, "superseded", takes_bytes=True, panel=CLUSTER)
 def superseded(context: Context, shard: ShardOption = None, limit: LimitOption = 100) -> Result:
-    """List the eventual writes that had no effect, with the reason and the write that superseded each."""
+    """List the eventual writes that had no effect, with the reason and the write that superseded each.
+
+    STRONG_WRITE: the key had a strong write that the client had not seen. LATER_WRITE: another eventual write
+    had seen this one, or was concurrent and had a higher timestamp. HORIZON: the write was older than the
+    deletions that the shard remembers; see kvctl quarantine export.
+    """
     from kvctl.activity.superseded import fetch_superseded
 
     with context.admin() as admin:

@@ -645,6 +645,8 @@ def write_status(
     if result.state is WriteState.SUPERSEDED:
         winner = f"revision {result.superseded_by}" if result.superseded_by else "an unknown write"
         cause_text = f"  by {winner} ({result.reason.name.lower().replace('_', ' ')})"
+        if result.reason.name == "HORIZON":
+            cause_text = "  quarantined (horizon); see kvctl quarantine export"
     revision_text = f"  revision {result.revision}" if result.revision else ""
     data = {
         "operation_id": operation_id,

@@ -77,6 +77,17 @@ class Checks:
                     return equal, time.monotonic() - began
                 time.sleep(POLL_INTERVAL_S)
 
+    def wait_for_archived_tombstone(self, names: list[str], shard: int) -> bool:
+        """Wait until one of the nodes has archived a tombstone of the shard. Return False on a timeout."""
+        deadline = time.monotonic() + CONVERGENCE_TIMEOUT_S
+        with self._probe() as probe:
+            while time.monotonic() < deadline:
+                replicas = [replica for status in probe.status(names).values() for replica in status.shards]
+                if any(replica.shard == shard and replica.archived_tombstones for replica in replicas):
+                    return True
+                time.sleep(POLL_INTERVAL_S)
+        return False
+
     async def wait_for_outcome(
         self, client: kvclient.AsyncClient, operation_id: str
     ) -> kvclient.WriteStatus | None:

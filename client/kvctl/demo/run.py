@@ -2,8 +2,8 @@
 
 The demo applies a steady load and runs transfers between accounts on different shards. It kills the leader of
 the busiest shard during a transfer and restarts it. It then writes to an isolated node twice: the first
-eventual write is applied, and the second is superseded by a strong write. Finally, it reads back every
-acknowledged write.
+eventual write is applied, and the second is superseded by a strong write. A new key on that node survives
+the expiry of another key in its shard. Finally, the demo reads back every acknowledged write.
 
 All printed numbers are measured during the run, and the demo fails if a claim cannot be verified.
 """
@@ -24,9 +24,10 @@ from rich.markup import escape
 
 import kvclient
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
+from kvcommon.hashing import shard_of
 from kvcommon.transport import TRANSPORT_DEFAULT, async_channel
 from kvctl.cli.errors import CliError, ExitCode
-from kvctl.demo.checks import CONVERGENCE_TIMEOUT_S, NODE_TIMEOUT_S, Checks
+from kvctl.demo.checks import CONVERGENCE_TIMEOUT_S, NODE_TIMEOUT_S, POLL_INTERVAL_S, Checks
 from kvctl.demo.load import BUSY_TAG, Load, longest_gap_s
 from kvctl.demo.narrator import Narrator, format_seconds
 from kvctl.demo.transfers import SUCCESS, TELLERS, Transfers
@@ -41,6 +42,10 @@ STEADY_S = 4.0
 DOWN_S = 3.0
 """The time for which the killed node stays down."""
 AFTER_S = 2.0
+NEW_KEY = b"order"
+EXPIRING_KEY = b"cache{order}"
+"""A key whose hash tag places it in the shard of `NEW_KEY`."""
+TTL_S = 2.0
 
 
 class Demo:
@@ -308,17 +313,27 @@ class Demo:
         )
 
     async def supersede(self, client: kvclient.AsyncClient) -> None:
-        """Show that an eventual write is superseded by a strong write that it had not seen."""
+        """Show that an eventual write loses to an unseen strong write, but not to another key's expiry."""
         narrator = self.narrator
         playground = self.playground
         isolated, *others = playground.names
-        narrator.chapter("Create a conflict: a strong write supersedes an eventual write")
+        narrator.chapter("Partition again: an eventual write loses only to a write of the same key")
         await self.checks.retry(lambda: client.put(b"contested", b"before", timeout=NODE_TIMEOUT_S))
+        await self.checks.retry(lambda: client.put(EXPIRING_KEY, b"x", ttl=TTL_S, timeout=NODE_TIMEOUT_S))
+        was_served = await self._wait_for_expiring_key(isolated, is_found=True)
         for name in others:
             playground.kill(name)
-        narrator.fact(f"Killed {' and '.join(others)} with kill -9.")
+        narrator.fact(
+            f"Put {EXPIRING_KEY.decode()} with a TTL of {TTL_S:.0f} s, "
+            f"and killed {' and '.join(others)} with kill -9."
+        )
         async with async_channel(self.transport, playground.node(isolated).address) as channel:
             operation_id = await self._eventual_put_on(channel, isolated, b"contested", b"eventual")
+            new_key_id = await self._eventual_put_on(channel, isolated, NEW_KEY, b"new")
+        narrator.claim(
+            was_served and await self._wait_for_expiring_key(isolated, is_found=False),
+            f"{isolated} stops serving {EXPIRING_KEY.decode()} when its TTL ends, without a leader",
+        )
         playground.pause(isolated)
         try:
             began = time.monotonic()
@@ -333,6 +348,7 @@ class Demo:
                 f"Within {took}, they elected leaders and "
                 f"committed contested = 'strong' as revision {strong.revision}."
             )
+            await self._expire_on_majority(client, isolated, others)
         finally:
             playground.resume(isolated)
         resumed_at = time.monotonic()
@@ -353,6 +369,39 @@ class Demo:
         narrator.claim(
             value is not None and value.value == b"strong",
             "a strong read returns 'strong': the eventual write did not overwrite it",
+        )
+        await self.checks.wait_for_outcome(client, new_key_id)
+        value = await client.get(NEW_KEY)
+        narrator.claim(
+            value is not None and value.value == b"new",
+            f"a strong read returns {NEW_KEY.decode()} = 'new': it survived the expiry in its shard",
+        )
+
+    async def _wait_for_expiring_key(self, name: str, *, is_found: bool) -> bool:
+        """Wait until an eventual read on one node finds or misses the key. Return False on a timeout."""
+        request = kv_pb2.GetRequest(key=EXPIRING_KEY, consistency=kv_pb2.CONSISTENCY_EVENTUAL)
+        deadline = time.monotonic() + CONVERGENCE_TIMEOUT_S
+        async with async_channel(self.transport, self.playground.node(name).address) as channel:
+            stub = kv_pb2_grpc.KVStub(channel)
+            with self.narrator.waiting(f"reading {EXPIRING_KEY.decode()} on {name} …"):
+                while time.monotonic() < deadline:
+                    if (await stub.Get(request, timeout=NODE_TIMEOUT_S)).found == is_found:
+                        return True
+                    await asyncio.sleep(POLL_INTERVAL_S)
+        return False
+
+    async def _expire_on_majority(
+        self, client: kvclient.AsyncClient, isolated: str, others: list[str]
+    ) -> None:
+        """Verify that the majority deletes the expiring key and archives its tombstone."""
+        shard = shard_of(NEW_KEY, self.playground.shards)
+        with self.narrator.waiting(f"waiting for {EXPIRING_KEY.decode()} to expire …"):
+            is_archived = await asyncio.to_thread(self.checks.wait_for_archived_tombstone, others, shard)
+            value = await self.checks.retry(lambda: client.get(EXPIRING_KEY, timeout=NODE_TIMEOUT_S))
+        self.narrator.claim(
+            is_archived and value is None,
+            f"{EXPIRING_KEY.decode()} has expired on the majority, "
+            f"which remembers the deletion for {isolated}",
         )
 
     async def verify(self, client: kvclient.AsyncClient, load: Load) -> None:

@@ -123,7 +123,7 @@ serviceMonitor:
   interval: 15s
   labels: {}
 
-# An alert for a backup that is too old.
+# Alerts for a backup that is too old, the memory of deletions and quarantined writes.
 prometheusRule:
   enabled: false
   backupAgeHoursMax: 13

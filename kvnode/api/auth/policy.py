@@ -318,6 +318,8 @@ POLICIES: Mapping[str, MethodPolicy] = {
         **dict.fromkeys(("Superseded", "Transactions", "Traces"), READ_ALL),
         Activity=AUTHENTICATED,  # The handler omits what the caller may not see.
         ChangeMembers=ADMINISTER,
+        Quarantined=MethodPolicy("admin"),
+        DiscardQuarantined=ADMINISTER,
     ),
     **_service(
         "kvapi.v1.Access", WhoAmI=AUTHENTICATED, ListAccess=MethodPolicy("admin"), ChangeAccess=ADMINISTER

@@ -32,6 +32,8 @@ class AdminNode(FakeNode):
         self.metrics = "# EOF\n"
         self.availability = cluster_pb2.AvailabilityResponse(node=name)
         self.refuses_availability = False
+        self.quarantined: dict[int, list[cluster_pb2.QuarantinedWrite]] = {}
+        self.archived_tombstones = 0
 
     async def Status(self, request: cluster_pb2.StatusRequest, context: Any) -> Any:
         return await self._serve("Status", context, self.status)
@@ -44,6 +46,27 @@ class AdminNode(FakeNode):
 
     async def Superseded(self, request: cluster_pb2.SupersededRequest, context: Any) -> Any:
         return await self._serve("Superseded", context, lambda: self.superseded(request))
+
+    async def Quarantined(self, request: cluster_pb2.QuarantinedRequest, context: Any) -> Any:
+        """Return at most two writes."""
+        writes = self.quarantined.get(request.shard, [])
+        page = cluster_pb2.QuarantinedResponse(
+            writes=[write for write in writes if write.number > request.after][:2],
+            count=len(writes),
+            last_number=writes[-1].number if writes else 0,
+        )
+        return await self._serve("Quarantined", context, lambda: page)
+
+    async def DiscardQuarantined(self, request: cluster_pb2.DiscardQuarantinedRequest, context: Any) -> Any:
+        """Discard at most two writes."""
+
+        def discard() -> cluster_pb2.DiscardQuarantinedResponse:
+            writes = self.quarantined[request.shard]
+            count = sum(write.number <= request.up_to for write in writes)
+            del writes[: min(2, count)]
+            return cluster_pb2.DiscardQuarantinedResponse(remaining=max(0, count - 2))
+
+        return await self._serve("DiscardQuarantined", context, discard)
 
     async def Events(self, request: cluster_pb2.EventsRequest, context: Any) -> Any:
         """Return one event, in which n3 is declared FAILED."""
@@ -146,6 +169,7 @@ class AdminNode(FakeNode):
                 leader=leader,
                 applied_index=self.applied(shard.number),
                 commit_index=shard.last,
+                archived_tombstones=self.archived_tombstones,
                 state_hash=0xABC,
             )
         return answer

@@ -17,7 +17,7 @@ from kvctl.demo.narrator import Narrator
 from kvctl.demo.run import Demo
 from kvctl.demo.transfers import Transfers
 from kvctl.playground.cluster import Playground
-from tests.component.kvctl.admin_cluster import AdminCluster, serving
+from tests.component.kvctl.admin_cluster import AdminCluster, AdminNode, serving
 
 
 class FakePlayground:
@@ -46,9 +46,12 @@ class FakePlayground:
         return self.names
 
     def kill(self, name: str) -> float:
-        """Close the node's connections, and elect new leaders among the other nodes."""
+        """Close the node's connections, and elect new leaders among the other nodes. TTLs end now."""
         self._do(self.cluster.nodes[name].stop())
         self._mark_down(name)
+        for shard in self.cluster.shards:
+            if shard.tables[-1].pop(demo_module.EXPIRING_KEY, None):
+                cast(AdminNode, self.cluster.nodes[name]).archived_tombstones += 1
         return 0.0
 
     def start(self, name: str) -> float:
@@ -108,7 +111,7 @@ def test_demo_passes_on_a_correct_cluster(playground: FakePlayground) -> None:
     """Every step runs, every claim holds, and the figures agree with the printed text."""
     demo, text = run_demo(playground)
     assert demo.narrator.passed, text
-    step_phrases = ("kill -9", "Restart", "all succeeded", "tentative", "superseded")
+    step_phrases = ("kill -9", "Restart", "all succeeded", "tentative", "superseded", "survived the expiry")
     for words in (*step_phrases, "none lost", "same state hash", "P99"):
         assert words in text
     figures = demo.figures

@@ -13,6 +13,7 @@ from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
 from kvctl.cli.errors import CliError, ExitCode
 from kvctl.commands.health import check_health, format_health
 from kvctl.health import LAG_ENTRIES_MAX, evaluate_health
+from kvnode.runtime.tombstone_retention import WARNING_RATIO
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.fake_cluster import Fault
 from tests.support.fake_refusals import Refusal
@@ -256,3 +257,26 @@ def test_node_that_only_its_peers_reach_is_no_problem() -> None:
     assert report.warnings[0].startswith("n2, n3 are unreachable from here")
     del heard["n2"]
     assert "shard 1 has no leader" in evaluate_health(view, answers, heard).problems
+
+
+@pytest.mark.parametrize(
+    ("ratio", "state"), [(WARNING_RATIO - 0.01, ""), (WARNING_RATIO, "50% used"), (1.0, "exhausted")]
+)
+def test_health_warns_about_the_memory_of_deletions_when_the_log_does(ratio: float, state: str) -> None:
+    answers: Any = statuses()
+    answers["n2"].shards[1].tombstone_retention_ratio = ratio
+    answers["n2"].shards[1].awaited_members.append("n3")
+    warnings = evaluate_health(topology(), answers).warnings
+    assert len(warnings) == bool(state)
+    assert all(f"for n3 in shard 1 is {state}" in warning for warning in warnings)
+
+
+def test_health_counts_quarantined_writes_on_the_most_up_to_date_replicas() -> None:
+    answers: Any = statuses()
+    for name, applied_index, count in (("n1", 9, 2), ("n2", 9, 2), ("n3", 8, 50)):
+        for shard in answers[name].shards:
+            shard.applied_index = applied_index
+            shard.quarantined = count
+    found = evaluate_health(topology(), answers)
+    assert found.problems == []
+    assert "holds 4 eventual writes" in found.warnings[0]

@@ -20,4 +20,26 @@ spec:
             summary: no backup of {{ $name }} has succeeded in the last {{ $hours }} hours
             description: Check the logs of the jobs of the CronJob {{ $name }}-backup.
             runbook: docs/kubernetes.md#back-up
+        - alert: KvnodeTombstoneRetentionHalfUsed
+          expr: >-
+            max by (namespace, service) (kvnode_tombstone_retention_ratio{
+            namespace="{{ .Release.Namespace }}", service="{{ $name }}-headless"}) >= 0.5
+          labels: {severity: warning}
+          annotations:
+            summary: a shard has used at least half of its memory of deletions for absent members
+            description: >-
+              Once it is exhausted, the eventual writes of those members may be quarantined. `kvctl health`
+              names the members. Reconnect or remove them.
+            runbook: docs/operations/alerts.md#the-memory-of-deletions-is-running-out
+        - alert: KvnodeWritesQuarantined
+          expr: >-
+            max by (namespace, service) (kvnode_quarantined_writes{
+            namespace="{{ .Release.Namespace }}", service="{{ $name }}-headless"}) > 0
+          labels: {severity: warning}
+          annotations:
+            summary: acknowledged eventual writes are in quarantine
+            description: >-
+              The writes were older than the deletions that their shard remembers, and took no effect. Save
+              them with `kvctl quarantine export`, and then run `kvctl quarantine discard`.
+            runbook: docs/operations/alerts.md#eventual-writes-are-quarantined
 {{- end }}
