@@ -167,3 +167,9 @@ class ClientSeen:
                 position.hlc = seen.hlc
                 for node, (incarnation, sequence) in seen.latest.items():
                     position.origins.add(node=node, incarnation=incarnation, sequence=sequence)
+
+    def fill_pending(self, positions: Any) -> None:
+        """Add a position to a repeated field for each shard in which the client has seen a pending write."""
+        for shard, seen in list(self._shards.items()):
+            if seen.latest:
+                self.fill(positions.add(), shard)

@@ -3950,8 +3950,9 @@ class BatchResponse(protobuf.Message):
 class DeletePrefixRequest(protobuf.Message):
     """The message `kvapi.v1.DeletePrefixRequest`."""
 
-    __slots__ = ("all_keys", "page_token", "paged", "prefix", "prefix_text", "request", "session")
+    __slots__ = ("all_keys", "page_token", "paged", "prefix", "prefix_text", "request", "seen", "session")
     REQUEST_FIELD: Final = 7
+    SEEN_FIELD: Final = 8
 
     def __init__(
         self,
@@ -3963,6 +3964,7 @@ class DeletePrefixRequest(protobuf.Message):
         page_token: bytes = b"",
         session: bytes = b"",
         request: RequestId | None = None,
+        seen: list[SessionPosition] | None = None,
     ) -> None:
         self.prefix = prefix
         self.prefix_text = prefix_text
@@ -3971,6 +3973,7 @@ class DeletePrefixRequest(protobuf.Message):
         self.page_token = page_token
         self.session = session
         self.request = request
+        self.seen: list[SessionPosition] = [] if seen is None else seen
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -3988,6 +3991,8 @@ class DeletePrefixRequest(protobuf.Message):
             protobuf.write_blob(out, 6, self.session)
         if self.request is not None:
             protobuf.write_blob(out, 7, self.request.encode())
+        for seen_item in self.seen:
+            protobuf.write_blob(out, 8, seen_item.encode())
         return out.getvalue()
 
     @staticmethod
@@ -4019,6 +4024,8 @@ class DeletePrefixRequest(protobuf.Message):
                 decoded.session = reader.blob()
             elif tag == 58 and decoded.request is None:
                 decoded.request = RequestId.read(reader, reader.enter())
+            elif tag == 66:
+                decoded.seen.append(SessionPosition.read(reader, reader.enter()))
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -6204,12 +6211,21 @@ class ExpireCommand(protobuf.Message):
 class DeletePrefixCommand(protobuf.Message):
     """The message `kvapi.v1.DeletePrefixCommand`."""
 
-    __slots__ = ("limit", "prefix", "start")
+    __slots__ = ("after", "limit", "prefix", "start")
+    AFTER_FIELD: Final = 4
 
-    def __init__(self, *, prefix: bytes = b"", start: bytes = b"", limit: int = 0) -> None:
+    def __init__(
+        self,
+        *,
+        prefix: bytes = b"",
+        start: bytes = b"",
+        limit: int = 0,
+        after: list[OriginPosition] | None = None,
+    ) -> None:
         self.prefix = prefix
         self.start = start
         self.limit = limit
+        self.after: list[OriginPosition] = [] if after is None else after
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -6219,6 +6235,8 @@ class DeletePrefixCommand(protobuf.Message):
             protobuf.write_blob(out, 2, self.start)
         if self.limit:
             protobuf.write_uint32(out, 3, self.limit)
+        for after_item in self.after:
+            protobuf.write_blob(out, 4, after_item.encode())
         return out.getvalue()
 
     @staticmethod
@@ -6242,6 +6260,8 @@ class DeletePrefixCommand(protobuf.Message):
                 decoded.start = reader.blob()
             elif tag == 24:
                 decoded.limit = reader.uint32()
+            elif tag == 34:
+                decoded.after.append(OriginPosition.read(reader, reader.enter()))
             else:
                 raise UnusualEncoding
         reader.leave(end)

@@ -21,7 +21,7 @@ from kvnode.errors import (
     OutcomeUnknown,
     Overloaded,
 )
-from kvnode.observability.stages import ACK_WAIT, READ_INDEX, REPLY, SESSION_WAIT
+from kvnode.observability.stages import ACK_WAIT, ADMISSION, READ_INDEX, REPLY, SESSION_WAIT
 from kvnode.routing import session
 from kvnode.routing.proposer import Proposer
 from kvnode.routing.read_index import ReadIndexes
@@ -171,6 +171,17 @@ class LocalReplicas(Subsystem):
             raise self._acks_timeout_error(replica, sequence, acks) from None
         finally:
             future.cancel()
+
+    async def wait_for_own_writes(self, replicas: list[Replica], context: RequestContext) -> None:
+        """Give the eventual writes that these replicas have accepted a moment to be applied."""
+        context.timeline.enter(SESSION_WAIT)
+        now = self._loop.time()
+        until = now + min(replicas[0].pending_writes.handoff_after, (context.deadline - now) / 2)
+        for replica, last in [(replica, replica.pending_writes.numbered) for replica in replicas]:
+            while replica.machine.eventual.sequenced[replica.me] < last and self._loop.time() < until:
+                future: asyncio.Future[None] = self._loop.create_future()
+                await wait_for_change(future, until, [replica.waiters], ShardWaiters.for_change)
+        context.timeline.enter(ADMISSION)
 
     def _acks_timeout_error(self, replica: Replica, sequence: int, acks: int) -> KvnodeError:
         held = replica.pending_writes.replicas_holding(sequence)

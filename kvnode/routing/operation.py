@@ -17,7 +17,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Final, Generic, TypeVar
 
@@ -46,7 +46,7 @@ from kvnode.protocol.waiter import Waiter
 from kvnode.routing.forwarder import Forwarder
 from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.routing.planner import Forward, Planner, Serve, WaitForLeader
-from kvnode.routing.proposer import Proposer
+from kvnode.routing.proposer import Proposer, follows_pending
 from kvnode.routing.read_index import ReadIndexes
 from kvnode.routing.responses import Responses
 from kvnode.routing.retries import Retries
@@ -150,6 +150,7 @@ class Operation(Expiring, Generic[R]):
         """True if the client cannot retry, so that the operation also waits out this node's own troubles."""
         self.retries: Retries | None = None
         """The failed attempts, if there are any."""
+        self._has_waited_for_pending = False
         self.has_large_token = False
         """True if building the response is expensive because of the request's session token."""
         self._has_prefetched = False
@@ -259,6 +260,23 @@ class Operation(Expiring, Generic[R]):
         """Await `wait()` in a task. Then call `then` with its result, or else `advance`."""
         self.services.driver.hurry()  # A deferred entry may release the lock that this operation waits for.
         self._step = self.services.driver.loop.create_task(deliver(wait, partial(self.resume, then)))
+
+    def waits_for_pending(self, shards: Iterable[Shard], command_in: Callable[[Shard], Command]) -> bool:
+        """Return False if a strong write may proceed. Otherwise wait briefly, and then call `advance`.
+
+        The write would overtake the eventual writes of its keys that this node has accepted as a follower.
+        """
+        behind: list[Replica] = []
+        for shard in shards:
+            replica = self.services.local.replicas.get(shard)
+            if replica is not None and replica.pending_writes.size and not replica.is_leader:
+                if follows_pending(replica, command_in(shard)):
+                    behind.append(replica)
+        if self._has_waited_for_pending or not behind:
+            return False
+        self._has_waited_for_pending = True
+        self.wait(partial(self.services.local.wait_for_own_writes, behind, self.context))
+        return True
 
     def defer(self, kind: str, then: Callable[[None], None] | None = None) -> None:
         """Wait in the `WorkQueue` behind the user's requests of this kind. Then call `then` or `advance`."""

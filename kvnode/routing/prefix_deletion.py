@@ -12,6 +12,7 @@ from kvnode.codec.messages import Command, DeletePrefixCommand, DeletePrefixRequ
 from kvnode.codec.protobuf import Message
 from kvnode.errors import InvalidRequest, KvnodeError, OutcomeUnknown
 from kvnode.protocol.two_phase_commit.locks import Locks
+from kvnode.routing import session
 from kvnode.routing.operation import Operation, Services
 from kvnode.routing.writes import StrongWrite, only_result, reused_request_id
 from kvnode.runtime.request_context import RequestContext
@@ -40,6 +41,10 @@ class DeletePrefixPage(StrongWrite):
             start=token[2:],
             limit=services.proposer.deletes_per_entry_max(limits.DELETE_PREFIX_KEYS_MAX),
         )
+        if not self._command.start:
+            client = next((position for position in request.seen if position.shard == shard), None)
+            seen = session.seen_by(request.session, client, shard, services.shard_map.generation)
+            self._command.after = session.preceding(seen, None).after
 
     def locks_in(self, replica: Replica) -> Locks:
         """Return the locks on the page as it is now. The state machine checks them again."""

@@ -175,6 +175,9 @@ class Proposer:
         if replica.machine.keyspaces.by_name and command.keyspace is None:
             copies += _check_keyspaces(replica, _native_writes(command))
             _check_unnamed_deletes(replica, command)
+        if replica.pending_writes.size and follows_pending(replica, command):
+            replica.sequence_now(self.driver.time())
+            self.driver.wake(replica.shard)
         command.hlc = self._clock()
         command.age_ms = replica.lease_time_ms()
         command.space_allowance = replica.space_allowance
@@ -319,6 +322,18 @@ def _admit_lease(replica: Replica, command: Command) -> None:
     limit = limits.LEASES_PER_SHARD_MAX
     if not limits.fits_reserve(leases.held_by(owner) + in_flight, total, limit):
         limits.admit(total, limit, "leases are active or may be in flight", shard=replica.shard)
+
+
+def follows_pending(replica: Replica, command: Command) -> bool:
+    """Return True if the command uses a key with pending eventual writes, which should take effect first."""
+    part = part_of(command)
+    if part is None:
+        keys = _native_writes(command)
+        return command.delete_prefix is not None or any(replica.pending_writes.count_at_key(k) for k in keys)
+    locks = locks_of(part)
+    return bool(locks.ranges) or any(
+        replica.pending_writes.count_at_key(k) for k in locks.writes + locks.reads
+    )
 
 
 def _native_writes(command: Command) -> list[bytes]:

@@ -187,7 +187,7 @@ def write_lost(shard: Shard, origin: NodeName) -> SessionLost:
 def seen_by(
     token: bytes, client: SessionPosition | None, shard: Shard, generation: int
 ) -> SessionPosition | None:
-    """Merge the fields `session` and `seen` of an eventual write into one position in its shard."""
+    """Merge the fields `session` and `seen` of a write into one position in its shard."""
     own = parsed(token).positions.get(shard) if len(token) else None
     if client is None or client.shard != shard or client.generation != generation:
         return own
@@ -198,8 +198,8 @@ def seen_by(
     return client if own is None else _merge_positions([own, client])
 
 
-def preceding(seen: SessionPosition | None, me: Origin) -> Seen:
-    """Return what precedes a write that the origin `me` accepts from a client at this position.
+def preceding(seen: SessionPosition | None, me: Origin | None) -> Seen:
+    """Return what precedes the write of a client at this position, apart from the writes of origin `me`.
 
     The position is untrusted input. A forged one affects only the key that the client may write anyway.
     """

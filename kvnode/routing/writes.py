@@ -91,6 +91,8 @@ class StrongWrite(Operation[bytes]):
         if isinstance(plan, Serve):
             self.propose(plan.replica, self.command())
         elif isinstance(plan, Forward):
+            if self.waits_for_pending([self._shard], self._command_in):
+                return
             self.forward(
                 self._shard, plan.to, self._method, self._request.encode(), self.on_forwarded, is_write=True
             )
@@ -101,6 +103,9 @@ class StrongWrite(Operation[bytes]):
             self._priority = self._priority or locks.new_priority()
             until_free = partial(locks.until_free, plan.replica, plan.wanted, self.context, self._priority)
             self.wait(until_free, partial(self._on_turn, plan.replica))
+
+    def _command_in(self, _: Shard) -> Command:
+        return self.command()
 
     def _rows_at_leader(self) -> dict[Shard, RowSet]:
         """Return the entry's rows. Loading them first keeps the entry from delaying those behind it."""

@@ -12,7 +12,7 @@ from kvnode.codec.messages import WriteOrder
 from kvnode.errors import CorruptRow
 from kvnode.invariant import invariant
 from kvnode.protocol.eventual.conflict import HORIZON, NOT_A_NUMBER, Register, Superseded
-from kvnode.protocol.eventual.seen import Seen
+from kvnode.protocol.eventual.seen import Seen, Vector, union
 from kvnode.protocol.eventual.watermarks import Watermarks
 from kvnode.protocol.eventual.write import Write, decode_write
 from kvnode.protocol.two_phase_commit.locks import WORK_COUNTED_MIN, Locks, LockTable
@@ -26,6 +26,7 @@ from kvnode.shard.row_layout import SUPERSEDED, WAITING, after_prefix
 from kvnode.shard.row_writer import RowWriter
 from kvnode.shard.rows import Rows
 from kvnode.shard.superseded import Settled, SupersededRecord, decode_superseded, encode_superseded
+from kvnode.shard.tombstone_archive import TombstoneArchive
 from kvnode.shard.version import Version, encode_version
 from kvnode.types import Hlc, Index, Origin, Term
 
@@ -78,7 +79,21 @@ class EventualWrites:
             old = self._rows.version(write.key)
         except CorruptRow:  # Applying the write reports the row.
             old = None
-        return write_cost(write.key, len(write.value), old)
+        return write_cost(write.key, len(write.value), old) + len(self._rows.archive.prefixes_of(write.key))
+
+    def on_prefix_deleted(self, index: Index, prefix: bytes, seen: Vector) -> None:
+        """Make the deletion of a prefix supersede the writes that it has seen and that are still pending."""
+        archive = self._rows.archive
+        if any(self._may_be_pending(Origin(each.node, each.incarnation), each.sequence) for each in seen):
+            earlier = archive.get_prefix(prefix)
+            overtaken = seen if earlier is None else union(WriteOrder.decode(earlier.order).overtaken, seen)
+            order = WriteOrder(overtaken=overtaken).encode()
+            archive.put_prefix(prefix, Version(None, revision=index, order=order))
+            self._writer.mix(prefix + order)
+
+    def _may_be_pending(self, origin: Origin, sequence: int) -> bool:
+        """Return True if this write, or one of an earlier incarnation of its node, may lack an entry."""
+        return self.sequenced[origin] < sequence or self.sequenced.has_before(origin)
 
     def sequence_all(self, index: Index, term: Term, now: Hlc, writes: list[Write]) -> Sequenced:
         """Sequence the writes of one entry. This modifies them."""
@@ -123,7 +138,7 @@ class EventualWrites:
         archive = self._rows.archive
         old = self._rows.version(key)
         known = archive.get(key) if old is None else old
-        register = register_of(known, archive.forgotten)
+        register = register_of(key, known, archive)
         self._writer.begin_revision()
         self._writer.events.source = source_of(write)
         # Clamp a timestamp from a fast clock to the leader's time plus the maximum clock skew.
@@ -207,12 +222,17 @@ class EventualWrites:
             self.recent[-back] = (origin, sequence, revisions[-back], key)
 
 
-def register_of(version: Version | None, forgotten: Index) -> Register:
-    """Return the register of a key. Without a version, it may have been deleted at the index `forgotten`."""
-    if version is None:
-        return Register(0, Origin("", 0), 0, forgotten, WriteOrder())
+def register_of(key: bytes, version: Version | None, archive: TombstoneArchive) -> Register:
+    """Return the register of a key, given its version or archived tombstone if it has one."""
+    order = WriteOrder() if version is None else WriteOrder.decode(version.order)
+    for prefix in archive.prefixes_of(key):
+        deletion = archive.get_prefix(prefix)
+        if deletion is not None:
+            order.overtaken = union(order.overtaken, WriteOrder.decode(deletion.order).overtaken)
+            order.overtaken_at = max(order.overtaken_at, deletion.revision)
+    if version is None:  # Any forgotten tombstone may have been that of this key.
+        return Register(0, Origin("", 0), 0, archive.forgotten, order)
     origin = Origin(version.node, version.incarnation)
-    order = WriteOrder.decode(version.order)
     return Register(version.hlc, origin, version.revision, version.strong_revision, order)
 
 

@@ -76,7 +76,7 @@ def _overlay(
         return visible
     replica.machine.meter.total += len(writes)
     archive = replica.machine.rows.archive
-    register = register_of(archive.get(key) if version is None else version, archive.forgotten)
+    register = register_of(key, archive.get(key) if version is None else version, archive)
     sources: dict[Origin, int] = {}
     for write in writes:
         value = changed(visible.version if visible else None, write.change)

@@ -488,6 +488,7 @@ class Replica:
     def on_flushed(self, index: Index, entries_retained: int) -> None:
         """Compact the log after the store has been synced up to `index`, retaining a bounded tail."""
         self.flushed = max(self.flushed, index)
+        self.machine.announced = max(self.machine.announced, index)
         self._pending_rows.on_flushed()
         log = self.raft.log
         floor = leader.snapshot_floor(self.raft)
@@ -659,6 +660,12 @@ class Replica:
             ready.append_to = tuple(raft.append_wanted)
             raft.append_wanted.clear()
         return ready
+
+    def sequence_now(self, now: Seconds) -> None:
+        """On the leader, propose the pending eventual writes without waiting for more of them."""
+        self._sequencer.due = now
+        self.may_sequence = True  # The work counts toward the budget of requests.
+        self._sequence(now)
 
     def _sequence(self, now: Seconds) -> bool:
         """Propose pending eventual writes. Return True if more may be due than this call had a budget for."""

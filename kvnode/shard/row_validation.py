@@ -39,7 +39,6 @@ _FIXED_SIZES: Final = {
     b"h": _NUMBER.size,
     b"o": _NUMBER.size,
     b"n": HORIZON_FIELDS.size,
-    b"F": ARCHIVE_FIELDS.size,
     b"Q": QUARANTINE_FIELDS.size,
 }
 
@@ -116,6 +115,8 @@ def _is_row(key: bytes, row: bytes, counts: _Counts) -> bool:
     rest = key[1:]
     if key in _FIXED_SIZES:
         return len(row) == _FIXED_SIZES[key]
+    if key == b"F":
+        return len(row) >= ARCHIVE_FIELDS.size and len(row) % 2 == 0
     if prefix in (b"d", b"f"):
         version = decode_version(row)
         if len(version.order):

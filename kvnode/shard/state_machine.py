@@ -361,6 +361,7 @@ class StateMachine:
             return locked
         for key, old in page.versions.items():
             self._writer.write_strong(key, None, old, (0, 0), revision=index, hlc=now)
+        self.eventual.on_prefix_deleted(index, command.prefix, command.after)
         deleted = RangeResponse(count=len(page.versions), next_page_token=page.next_start)
         return TxnResult(TxnResponse(results=[BatchResult(range=deleted)]).encode())
 

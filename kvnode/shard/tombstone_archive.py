@@ -1,6 +1,7 @@
 """Remembers deletions for the eventual writes of absent members, outside the rows that ranges scan.
 
-This is replicated state. Only conflict resolution reads it, and only for a key that has no version.
+This is replicated state. Only conflict resolution reads it. Besides the tombstones of keys, it has those of
+prefixes whose deletion has overtaken pending writes.
 
 Invariant: if a key has no version and was last deleted after the index `forgotten`, the archive has that
 tombstone. A write that has seen the log up to `forgotten` therefore depends on its own key alone
@@ -22,6 +23,7 @@ from kvnode.shard.version import Version, decode_version, row_of
 from kvnode.types import Index
 
 ARCHIVE_FIELDS: Final = struct.Struct(">QQQQ")
+"""The counters. The lengths of the archived prefixes follow them, in two bytes each."""
 _U64: Final = struct.Struct(">Q")
 
 
@@ -31,6 +33,11 @@ def archived_key(key: bytes) -> bytes:
     if len(key) <= size_max:
         return ARCHIVED + key
     return ARCHIVED + key[:size_max] + hashlib.blake2b(key, digest_size=16).digest()
+
+
+def _prefix_key(prefix: bytes) -> bytes:
+    """Return the key of the row of a prefix's tombstone. No result of `archived_key` has this length."""
+    return ARCHIVED + hashlib.blake2b(prefix).digest().ljust(rules.ARCHIVED_KEY_SIZE_BYTES_MAX + 1)
 
 
 def row_of_index(index_key: bytes) -> bytes:
@@ -52,7 +59,9 @@ class TombstoneArchive:
     def __init__(self, table: Table, meter: WorkMeter) -> None:
         self._table = table
         self._meter = meter
-        fields = ARCHIVE_FIELDS.unpack(table.get(ARCHIVE_COUNTERS) or bytes(ARCHIVE_FIELDS.size))
+        row = table.get(ARCHIVE_COUNTERS) or bytes(ARCHIVE_FIELDS.size)
+        fields = ARCHIVE_FIELDS.unpack_from(row)
+        self._prefix_sizes = [row[at] << 8 | row[at + 1] for at in range(ARCHIVE_FIELDS.size, len(row), 2)]
         self.forgotten: Index = fields[0]
         """The index of the newest tombstone that the shard has forgotten."""
         self._removed: Index = fields[1]
@@ -65,21 +74,40 @@ class TombstoneArchive:
         """Write the counters to the table. A shard that has never collected a tombstone writes nothing."""
         if self.forgotten or self.count:
             fields = ARCHIVE_FIELDS.pack(self.forgotten, self._removed, self.count, self.size_bytes)
-            self._table.put(ARCHIVE_COUNTERS, fields)
+            self._table.put(
+                ARCHIVE_COUNTERS, fields + b"".join([size.to_bytes(2, "big") for size in self._prefix_sizes])
+            )
 
     def get(self, key: bytes) -> Version | None:
         """Return the last tombstone of a key that has no version, or None if none is remembered."""
-        if not self.count:
-            return None
+        return self._get(archived_key(key)) if self.count else None
+
+    def get_prefix(self, prefix: bytes) -> Version | None:
+        """Return the tombstone of exactly this prefix, if there is one."""
+        return self._get(_prefix_key(prefix))
+
+    def prefixes_of(self, key: bytes) -> list[bytes]:
+        """Return the prefixes of a key that may have a tombstone."""
+        return [key[:size] for size in self._prefix_sizes if size <= len(key)]
+
+    def _get(self, row_key: bytes) -> Version | None:
         self._meter.total += 1
-        row = self._table.get(archived_key(key))
+        row = self._table.get(row_key)
         tombstone = None if row is None else decode_version(row)
         # A row that awaits its removal may be older than a forgotten tombstone of the same key.
         return tombstone if tombstone is not None and tombstone.effective_index > self.forgotten else None
 
     def put(self, key: bytes, tombstone: Version) -> None:
         """Store a key's tombstone in place of its earlier one."""
-        row_key = archived_key(key)
+        self._put(archived_key(key), tombstone)
+
+    def put_prefix(self, prefix: bytes, tombstone: Version) -> None:
+        """Store a prefix's tombstone in place of its earlier one."""
+        self._put(_prefix_key(prefix), tombstone)
+        if len(prefix) not in self._prefix_sizes:
+            self._prefix_sizes.append(len(prefix))
+
+    def _put(self, row_key: bytes, tombstone: Version) -> None:
         if self.count:
             self._remove(row_key)
         row = row_of(tombstone)
@@ -104,6 +132,8 @@ class TombstoneArchive:
             self.forgotten = max(self.forgotten, self._removed)
             if budget.left < 0:
                 break
+        if not self.count:
+            self._prefix_sizes = []
 
     def end_of_oldest(self, count: int, up_to: Index) -> Index:
         """Return the index of the last of the oldest `count` tombstones up to `up_to`, or 0 if none."""

@@ -62,8 +62,11 @@ class Transaction(Operation[bytes]):
             )
         elif self._is_lock_free:
             self.run(CollectReads(services, context, self._coordinators.leaders, parts), self._on_response)
-        else:
+        elif not self.waits_for_pending(parts.parts, self._command_in):
             self._coordinate()
+
+    def _command_in(self, shard: Shard) -> Command:
+        return Command(transact=TransactCommand(part=self._parts.parts[shard]))
 
     def _coordinate(self) -> None:
         request = self._request

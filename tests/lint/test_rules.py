@@ -13,7 +13,7 @@ WITHOUT_EFFECT = {
 }
 _BOUND = re.compile(r"^(\w*_(?:MAX|MIN|MS|COST|BYTES|WORK|DEFAULT|PER_\w+))\b.* = \W*\d", re.MULTILINE)
 LOCAL_BOUNDS = {
-    "protocol.lease_clock": "STEP_MAX",
+    "protocol.lease_clock": "STEP_MAX _READING_AGE_MAX",
     "protocol.two_phase_commit.locks": "WORK_COUNTED_MIN UNSORTED_LOCKS_MAX HOLDERS_PER_UNIT _MASKS_PER_UNIT",
     "protocol.two_phase_commit.sorted_masks": "RUN_KEYS_MAX",
     "shard.counters": "NUMBER_MIN NUMBER_MAX DIGITS_MAX",

@@ -367,7 +367,7 @@ class DeleteResponse(_message.Message):
     def __init__(self, found: bool = ..., revision: _Optional[int] = ..., operation_id: _Optional[str] = ..., acks: _Optional[int] = ..., previous: _Optional[_Union[GetResponse, _Mapping]] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class DeletePrefixRequest(_message.Message):
-    __slots__ = ("prefix", "prefix_text", "all_keys", "paged", "page_token", "session", "request")
+    __slots__ = ("prefix", "prefix_text", "all_keys", "paged", "page_token", "session", "request", "seen")
     PREFIX_FIELD_NUMBER: _ClassVar[int]
     PREFIX_TEXT_FIELD_NUMBER: _ClassVar[int]
     ALL_KEYS_FIELD_NUMBER: _ClassVar[int]
@@ -375,6 +375,7 @@ class DeletePrefixRequest(_message.Message):
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
+    SEEN_FIELD_NUMBER: _ClassVar[int]
     prefix: bytes
     prefix_text: str
     all_keys: bool
@@ -382,7 +383,8 @@ class DeletePrefixRequest(_message.Message):
     page_token: bytes
     session: bytes
     request: RequestId
-    def __init__(self, prefix: _Optional[bytes] = ..., prefix_text: _Optional[str] = ..., all_keys: bool = ..., paged: bool = ..., page_token: _Optional[bytes] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ...) -> None: ...
+    seen: _containers.RepeatedCompositeFieldContainer[SessionPosition]
+    def __init__(self, prefix: _Optional[bytes] = ..., prefix_text: _Optional[str] = ..., all_keys: bool = ..., paged: bool = ..., page_token: _Optional[bytes] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., seen: _Optional[_Iterable[_Union[SessionPosition, _Mapping]]] = ...) -> None: ...
 
 class DeletePrefixResponse(_message.Message):
     __slots__ = ("deleted", "next_page_token", "served")

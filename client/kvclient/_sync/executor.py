@@ -25,7 +25,7 @@ from kvclient._concurrency_limit import Permit
 from kvclient._lease_requests import LEASES
 from kvclient._metrics import DurationMetric
 from kvclient._request_ids import RequestIds
-from kvclient._requests import GET, LOCATE, OPERATION, RANGE, TXN, TXN_READ_ONLY, Call
+from kvclient._requests import DELETE_PREFIX, GET, LOCATE, OPERATION, RANGE, TXN, TXN_READ_ONLY, Call
 from kvclient._routing import Router
 from kvclient._session import ClientSeen
 from kvclient._statistics import Counters
@@ -177,10 +177,12 @@ class Executor:
                     self.request_ids.end(call)
 
     def _begin(self, calls: Sequence[Call]) -> None:
-        """Give each strong write its request id, and each eventual write what this client has seen."""
+        """Give each strong write its request id, and tell writes what this client has seen."""
         for call in calls:
             if call.executes_once:
                 self.request_ids.begin(call)
+                if call.method is DELETE_PREFIX:
+                    self._seen.fill_pending(call.request.seen)
             elif call.method.is_write and call.consistency is Consistency.EVENTUAL:
                 self._seen.fill(call.request.seen, self._router.shard_for(call) or 0)
 

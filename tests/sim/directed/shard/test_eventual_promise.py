@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from kvapi.v1 import kv_pb2
-from kvclient import AsyncClient, Put, SessionInvalid
+from kvclient import AsyncClient, Increment, Put, SessionInvalid
 from kvnode import limits
 from kvnode.config.settings import Eventual
 from kvnode.shard.rows import Rows
@@ -112,6 +112,45 @@ async def test_follower_counts_a_strong_write_that_it_has_received_but_not_appli
     await put_at(cluster, "n3", "k")
     assert follower.raft.commit < index
     assert (await healed(cluster, kv), follower.raft.term) == ({"k": "site"}, term)
+
+
+@pytest.mark.parametrize("name", ["n1", "n3"])
+@on_simulated_cluster(shards=2)
+async def test_strong_write_builds_on_the_eventual_write_directly_before_it(
+    cluster: SimulatedCluster, kv: AsyncClient, name: str
+) -> None:
+    await kv.get("k")
+    with through(cluster, kv, name):
+        await kv.put("k", "10", consistency="eventual")
+        await kv.increment("k")
+        await kv.put("a", "20", consistency="eventual")
+        await kv.txn().then(*[Increment(key) for key in "abcd"]).commit()
+        await kv.increment("reset", consistency="eventual")
+        await kv.delete("reset")
+        await kv.increment("cache/1", consistency="eventual")
+        assert await kv.delete_prefix("cache/") == 1
+    assert await healed(cluster, kv) == {"k": "11", "a": "21", "b": "1", "c": "1", "d": "1"}
+
+
+@on_simulated_cluster(shards=2)
+async def test_prefix_deletion_supersedes_only_the_stranded_puts_that_its_client_has_seen(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await kv.get("k")
+    cluster.cut_off("n3")
+    with through(cluster, kv, "n3"):
+        for key in ("cart/1", "cart/2", "cart/3", "cart/4", "other"):
+            await kv.put(key, "own", consistency="eventual")
+    await put_at(cluster, "n3", "cart/unseen")
+    with through(cluster, kv, "n1"):
+        await kv.delete_prefix("cart/")
+    with through(cluster, kv, "n3"):
+        await kv.put("cart/4", "again", consistency="eventual")
+    await cluster.node("n1").storage.flusher.flush()
+    await restart(cluster, "n1")
+    await asyncio.sleep(5)
+    assert await healed(cluster, kv) == {"cart/4": "again", "cart/unseen": "site", "other": "own"}
+    await cluster.until(lambda: not rows_of(cluster).archive.count)
 
 
 @pytest.mark.parametrize("restarts", [False, True])
