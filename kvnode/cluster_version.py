@@ -17,9 +17,9 @@ from typing import Any, Final
 from kvapi.v1.replication_pb2 import Command
 from kvnode import rules
 
-MIN_SUPPORTED: Final = 3
-"""Versions 1 and 2 were not frozen. Release 0.1 and its development builds gave them several meanings."""
-MAX_SUPPORTED: Final = 3
+MIN_SUPPORTED: Final = 4
+"""Release 0.1 and development builds had versions 1 to 3. Only their backups can be read."""
+MAX_SUPPORTED: Final = 4
 UPGRADE_GUIDE: Final = "docs/operations/upgrade.md"
 NEW_COMMANDS: Final[dict[str, int]] = {}
 """The version that introduced each operation of `Command` which `MIN_SUPPORTED` does not have."""
@@ -39,7 +39,7 @@ def is_supported(version: int) -> bool:
 
 
 def supported_text() -> str:
-    """Return the supported versions for a message, as "3" or "3 to 4"."""
+    """Return the supported versions for a message, as "4" or "4 to 5"."""
     return str(newest()) if newest() == MIN_SUPPORTED else f"{MIN_SUPPORTED} to {newest()}"
 
 

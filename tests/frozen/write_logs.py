@@ -71,6 +71,10 @@ class Recorder:
         prepare = {"transaction": _id(number), "participants": [0, 1], "part": part(*operations), **fields}
         return self.do(what, prepare=prepare)
 
+    def sequence(self, what: str, *writes: Any) -> None:
+        """Apply an entry with eventual writes."""
+        self.do(what, sequence={"writes": writes})
+
     def finish_deletion(self) -> None:
         """Apply the remaining steps of the keyspace's deletion."""
         while self.machine.keyspaces.by_name[NAME].deletion is not None:
@@ -79,6 +83,10 @@ class Recorder:
 
 def _id(number: int) -> Any:
     return txn_to_proto(txn(number))
+
+
+def _vector(**latest: int) -> list[dict[str, Any]]:
+    return [{"node": node, "incarnation": 1, "sequence": sequence} for node, sequence in latest.items()]
 
 
 def _session(number: int) -> bytes:
@@ -117,7 +125,7 @@ def keys(log: Recorder) -> None:
     log.do(collect={"horizon": log.machine.applied - 1})
     log.do(configure={"voters": ["n1", "n2"], "outgoing": ["n1"], "learners": ["n3"]})
     access = {"roles": [{"name": "r", "read": [b"a"]}], "users": [{"name": "u", "roles": ["r"], "number": 2}]}
-    cluster_map = {"epoch": 9, "level": 3, "members": [{"name": "n1", "uid": "u1"}], "access": access}
+    cluster_map = {"epoch": 9, "level": 4, "members": [{"name": "n1", "uid": "u1"}], "access": access}
     log.do(cluster={"map": cluster_map})
     log.do("from an old epoch", cluster={"expected_epoch": 8, "map": {"epoch": 10}})
     log.do("that begins a generation", term_start={}, begins_history=True, hlc=NOW + 1)
@@ -142,6 +150,73 @@ def eventual_writes(log: Recorder) -> None:
     )
     log.do(retire={"node": "b", "incarnation": 1})
     log.do("from a retired origin", sequence={"writes": [eventual(10 + count)]})
+
+
+def write_order(log: Recorder) -> None:
+    for number, (field, term) in enumerate((("committed", 0), ("received", 1), ("received", 2)), 1):
+        seen = {field: log.do(put={"key": b"k"}).revision, "received_term": term}
+        log.sequence(f"with a {field} index and term {term}", eventual(number, base=0, **seen))
+    log.sequence("with a vector", eventual(1, b"v", node="c", base=0, after=_vector(d=1)))
+    log.sequence("that is overtaken", eventual(1, b"v", node="d", base=0, hlc=NOW + 9))
+    slow = {"key": b"v", "base": 0, "hlc": NOW - 9}
+    log.sequence("after the current version", eventual(1, node="e", after=_vector(c=1), **slow))
+    log.sequence("after its origin's version", eventual(2, node="e", is_pinned=True, **slow))
+    log.sequence("that loses and overtakes", eventual(1, node="f", after=_vector(d=9), **slow))
+    log.sequence("that a loser has overtaken", eventual(2, b"v", node="d", base=0, hlc=NOW + 9))
+    log.sequence("that has seen the vector which names it", eventual(3, b"v", node="d"))
+    log.sequence("of a later incarnation", eventual(1, b"v", node="d", incarnation=2, base=0, hlc=NOW + 9))
+    full = _vector(**{f"m{number}": 1 for number in range(rules.SEEN_NODES_MAX)})
+    log.sequence("with a full vector", eventual(4, b"v", after=full))
+    log.prepare(1, put(b"k"))
+    vote = log.machine.applied
+    log.sequence("before a vote", eventual(5, base=vote - 1))
+    log.sequence("after a vote", eventual(6, base=0, received=vote, received_term=1))
+    log.sequence("after a blocked write", eventual(2, node="c", base=log.machine.applied, hlc=NOW - 9))
+    log.do(resolve={"transaction": _id(1), "commit": True, "succeeded": True, "committed_at": NOW})
+
+
+def delayed_writes(log: Recorder) -> None:
+    log.sequence("after coalesced writes", eventual(3, b"other", skipped=2, replaced_by=5))
+    log.sequence("of a write that was coalesced", eventual(2))
+    log.sequence("that skips sequenced writes too", eventual(5, skipped=4, replaced_by=5))
+    for sequence, waited_ms in ((6, 900), (7, 899), (8, 400)):
+        log.sequence(f"after {waited_ms} ms of its TTL", eventual(sequence, ttl_ms=900, waited_ms=waited_ms))
+    log.sequence("that keeps a TTL after its own", eventual(9, ttl_ms=900, waited_ms=900, keep_ttl=True))
+    log.do(expire={}, age_ms=600)
+    log.sequence("that has not seen the expiry", eventual(10, base=0))
+    log.do(retire={"node": "b", "incarnation": 1})
+
+
+def archive(log: Recorder) -> None:
+    longest = b"k" * rules.ARCHIVED_KEY_SIZE_BYTES_MAX
+    for key in (b"forgotten", b"k", b"twice", longest, longest + b"a"):
+        log.do(delete={"key": key})
+    log.sequence("of a deletion", eventual(1, b"eventual", None, node="c", hlc=NOW + 9))
+    log.do("into the archive", collect={"horizon": 6, "forget": 1, "limit": 9, "committed": 6})
+    names = (b"k", b"eventual", longest, longest + b"a", longest + b"b")
+    writes = [eventual(number, key, base=1, after=_vector(d=1)) for number, key in enumerate(names, 1)]
+    log.sequence("of archived keys and a new one", *writes)
+    log.sequence("that has seen an archived deletion", eventual(6, base=2))
+    for number, key in enumerate((b"forgotten", b"new", longest + b"b"), 1):
+        log.sequence("into quarantine", eventual(number, key, node="e", base=0))
+    log.do(delete={"key": b"twice"})
+    log.do("of an archived key", collect={"horizon": log.machine.applied})
+    for limit in (1, 9):
+        log.do(f"of up to {limit} archived keys", collect={"forget": log.machine.applied, "limit": limit})
+        log.do(f"of up to {limit} quarantined writes", collect={"discard_quarantined": limit})
+
+
+def archive_limits(log: Recorder) -> None:
+    count = rules.STEP_WORK_MAX // rules.WRITE_COST + 1
+    with log.step("delete more keys than one step collects"):
+        for key in _keys(count):
+            log.do(delete={"key": key})
+    while log.machine.rows.tombstones:
+        log.do("into the archive", collect={"horizon": count})
+    log.do("of one step of the archive", collect={"forget": count, "limit": count})
+    writes = [eventual(number, key, base=0) for number, key in enumerate(_keys(count, b"new"), 1)]
+    log.sequence("into quarantine", *writes)
+    log.do("of one step of the quarantine", collect={"discard_quarantined": count})
 
 
 def expiry(log: Recorder) -> None:
@@ -458,6 +533,10 @@ def conflicts(log: Recorder) -> None:
 SCRIPTS = (
     keys,
     eventual_writes,
+    write_order,
+    delayed_writes,
+    archive,
+    archive_limits,
     expiry,
     transactions,
     transaction_limits,

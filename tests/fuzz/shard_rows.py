@@ -66,6 +66,10 @@ def _commands() -> list[Command]:
         Command(prepare=early),
         Command(resolve={"transaction": txn[4], "commit": True, "succeeded": True, "early": {"anchor": 1}}),
         Command(transact={"part": leased}, request={"session": b"c" * 16, "sequence": 2, "started": NOW}),
+        Command(delete={"key": b"archived"}),
+        Command(collect={"horizon": 24, "forget": 7}),
+        Command(delete={"key": b"k3"}),
+        Command(sequence={"writes": [{"node": "n2", "incarnation": 1, "sequence": 4, "key": b"too old"}]}),
     ]
 
 
@@ -80,7 +84,7 @@ def rows() -> tuple[tuple[bytes, bytes], ...]:
         machine.apply(Entry(index, 1, int(replication_pb2.ENTRY_KIND_COMMAND), command.SerializeToString()))
     machine.before_freeze()
     found = tuple(table.scan(b"", None))
-    assert {key[0] for key, _ in found} == set(b"bcdehjkmnpqstuwyz"), "a kind of row is missing"
+    assert {key[0] for key, _ in found} == set(b"FQbcdefhijkmnpqstuwyz"), "a kind of row is missing"
     assert len(found) < rules.STEP_WORK_MAX
     return found
 

@@ -13,8 +13,9 @@ from kvnode.errors import Corrupt
 from kvnode.runtime.durable_ring import DurableRing, Kind
 from kvnode.runtime.event_log import LEADERSHIPS, NODE_EVENTS
 from kvnode.runtime.wal_replay import Identity, replay
-from kvnode.shard.row_layout import DATA, META, Position
+from kvnode.shard.row_layout import ARCHIVED, DATA, META, Position
 from kvnode.shard.state_machine import StateMachine
+from kvnode.shard.version import is_tombstone
 from kvnode.storage.memtable import Table
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, NodeRecord
 from kvnode.storage.snapshot import decode_chunk, encode_chunks
@@ -60,6 +61,9 @@ def read_all(found: Rows) -> StateMachine:
         if key.startswith(DATA):
             machine.rows.version(key[1:])
     assert len(list(machine.rows.scan(b"", None))) == sum(key.startswith(DATA) for key, _ in found)
+    for key, _ in found:
+        if key.startswith(ARCHIVED):
+            machine.rows.archive.get(key[1:])
     return machine
 
 
@@ -79,6 +83,7 @@ def test_snapshot_with_corrupt_rows_is_rejected_or_readable(found: Rows) -> None
     except Corrupt:
         return
     machine = read_all(taken)
+    list(machine.eventual.quarantine.writes_after(0))
     machine.before_freeze()
     assert Position(machine.applied, machine.applied_term) == AT
 
@@ -89,7 +94,9 @@ def test_snapshot_with_missing_duplicate_or_unordered_rows_is_rejected(data: st.
     """Only rows that the snapshot counts are removed, because the loss of other rows cannot be detected."""
     # The version row of a deleted key is not counted, because it comes with a tombstone.
     counted = [
-        at for at, (key, row) in enumerate(ROWS) if key[:1] in b"dtsm" and not (key[:1] == b"d" and row[0])
+        at
+        for at, (key, row) in enumerate(ROWS)
+        if key[:1] in b"dtsm" and not (key[:1] == b"d" and is_tombstone(row))
     ]
     found = list(ROWS)
     kind = data.draw(st.sampled_from(("missing", "twice", "order", "end")))

@@ -37,7 +37,7 @@ async def test_leader_killed_under_load_loses_no_acknowledged_write(cluster: Pla
 
 @pytest.mark.smoke
 async def test_all_nodes_killed_under_load_lose_no_acknowledged_write(cluster: Playground) -> None:
-    """After the restart, all strong writes are present, and eventual writes are present or superseded."""
+    """After the restart, all strong and eventual writes are present. No two writes have the same key."""
     async with (
         harness.connect(cluster, timeout_s=3) as client,
         harness.Writers(client, "all", strong=8, eventual=6) as writers,
@@ -59,7 +59,7 @@ async def test_all_nodes_killed_under_load_lose_no_acknowledged_write(cluster: P
         statuses = await asyncio.gather(
             *(client.write_status(one) for _, one in list(ledger.eventual.values())[-50:])
         )
-        allowed = (WriteState.APPLIED, WriteState.SUPERSEDED, WriteState.SETTLED)
+        allowed = (WriteState.APPLIED, WriteState.SETTLED)
         assert {status.state for status in statuses} <= set(allowed)
 
 

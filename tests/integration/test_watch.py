@@ -158,3 +158,18 @@ def test_watch_iterator_collected_under_sdk_mutex_cancels_watch(cluster: Playgro
         with kv._context.streams.mutex:
             del changes
         harness.until(lambda: not metric(cluster, "kvnode_watches"))
+
+
+async def test_client_orders_its_eventual_writes_after_the_changes_it_has_watched(
+    cluster: Playground,
+) -> None:
+    async with (
+        harness.connect(cluster) as writer,
+        harness.connect(cluster) as kv,
+        kv.watch(prefix="watched/") as changes,
+    ):
+        written = await writer.put("watched/1", "v")
+        assert await changes.next(30) is not None
+        seen = kv_pb2.SessionPosition()
+        kv._context.seen.fill(seen, written.served.shard)
+        assert seen.revision >= written.revision

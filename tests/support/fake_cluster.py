@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import random
 import threading
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -65,10 +65,12 @@ class Eventual:
 
     operation_id: str
     origin: str
+    sequence: int
     shard: int
     key: bytes
     value: bytes | None
     base: int
+    """The log index that the origin or the client had seen."""
     state: int = kv_pb2.OPERATION_STATE_PENDING
     revision: int = 0
     superseded_by: int = 0
@@ -217,10 +219,8 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         """Execute a strong put at the leader, or accept an eventual put on this node."""
         self._refuse("put", request.key, request)
         if request.consistency == kv_pb2.CONSISTENCY_EVENTUAL:
-            write = self._accept(request.key, request.value)
-            served = self._served(
-                write.shard, kv_pb2.CONSISTENCY_EVENTUAL, request.session, self, write.operation_id
-            )
+            write = self._accept(request, request.value)
+            served = self._served(write.shard, kv_pb2.CONSISTENCY_EVENTUAL, request.session, self, write)
             return kv_pb2.PutResponse(
                 operation_id=write.operation_id, acks=max(1, request.acks), served=served
             )
@@ -234,10 +234,8 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         """Execute a strong delete at the leader, or accept an eventual delete on this node."""
         self._refuse("delete", request.key, request)
         if request.consistency == kv_pb2.CONSISTENCY_EVENTUAL:
-            write = self._accept(request.key, None)
-            served = self._served(
-                write.shard, kv_pb2.CONSISTENCY_EVENTUAL, request.session, self, write.operation_id
-            )
+            write = self._accept(request, None)
+            served = self._served(write.shard, kv_pb2.CONSISTENCY_EVENTUAL, request.session, self, write)
             return kv_pb2.DeleteResponse(
                 operation_id=write.operation_id, acks=max(1, request.acks), served=served
             )
@@ -270,10 +268,8 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         """Execute a strong increment at the leader, or accept an eventual increment on this node."""
         self._refuse("increment", request.key, request)
         if request.consistency == kv_pb2.CONSISTENCY_EVENTUAL:
-            write = self._accept(request.key, b"%d" % request.by)
-            served = self._served(
-                write.shard, kv_pb2.CONSISTENCY_EVENTUAL, request.session, self, write.operation_id
-            )
+            write = self._accept(request, b"%d" % request.by)
+            served = self._served(write.shard, kv_pb2.CONSISTENCY_EVENTUAL, request.session, self, write)
             return kv_pb2.IncrementResponse(
                 operation_id=write.operation_id, acks=max(1, request.acks), served=served
             )
@@ -295,8 +291,9 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         shard = self.cluster.shards[shard_of(request.key, len(self.cluster.shards))]
         consistency = request.consistency or kv_pb2.CONSISTENCY_STRONG
         node = self._reader(shard, consistency, request.session)
-        response = kv_pb2.GetResponse(served=node._served(shard.number, consistency, request.session, node))
         overlay = node._tentative(request.key) if consistency != kv_pb2.CONSISTENCY_STRONG else None
+        served = node._served(shard.number, consistency, request.session, node, overlay)
+        response = kv_pb2.GetResponse(served=served)
         if overlay is not None:
             response.found = overlay.value is not None
             response.value = overlay.value or b""
@@ -431,10 +428,14 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
             raise Refusal(grpc.StatusCode.FAILED_PRECONDITION, "COMPARE_FAILED", {"revision": str(revision)})
         return shard.number, exists, shard.append(request.key, value, strong=True)
 
-    def _accept(self, key: bytes, value: bytes | None) -> Eventual:
-        shard = shard_of(key, len(self.cluster.shards))
-        operation_id = f"{self.name}.{len(self.cluster.eventual) + 1}"
-        write = Eventual(operation_id, self.name, shard, key, value, self.applied(shard))
+    def _accept(self, request: Any, value: bytes | None) -> Eventual:
+        shard = self.cluster.shard_of(request.key)
+        base = max(self.applied(shard), parse_token(request.session)[shard].revision)
+        if (request.seen.shard, request.seen.generation) == (shard, self.cluster.generation):
+            base = max(base, request.seen.revision)
+        sequence = len(self.cluster.eventual) + 1
+        operation_id = f"{self.name}.{sequence}"
+        write = Eventual(operation_id, self.name, sequence, shard, request.key, value, base)
         self.cluster.eventual[operation_id] = write
         if not self.cluster.holds_eventual:
             self.cluster.settle()
@@ -451,30 +452,35 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         if consistency == kv_pb2.CONSISTENCY_STRONG:
             return self._leader_of(shard.number)
         if consistency == kv_pb2.CONSISTENCY_SESSION:
-            indexes, operations = parse_token(session)
-            for operation_id in operations:
-                write = self.cluster.eventual[operation_id]
-                if (
-                    write.shard == shard.number
-                    and write.state == kv_pb2.OPERATION_STATE_PENDING
-                    and write.origin != self.name
-                ):
+            seen = parse_token(session)[shard.number]
+            writes = self._writes_in(seen)
+            for write in writes:
+                if write.state == kv_pb2.OPERATION_STATE_PENDING and write.origin != self.name:
                     return self.cluster.nodes[write.origin]
-            if self.applied(shard.number) < indexes.get(shard.number, 0):
+            if self.applied(shard.number) < max([seen.revision, *(write.revision for write in writes)]):
                 return self.cluster.nodes[self.cluster.leaders[shard.number] or self.name]
         return self
+
+    def _writes_in(self, position: kv_pb2.SessionPosition) -> list[Eventual]:
+        return [self.cluster.eventual[f"{origin.node}.{origin.sequence}"] for origin in position.origins]
 
     def _strong(self, shard: int, session: bytes) -> kv_pb2.Served:
         leader = self._leader_of(shard)
         return leader._served(shard, kv_pb2.CONSISTENCY_STRONG, session, leader)
 
     def _served(
-        self, shard: int, consistency: int, session: bytes, node: FakeNode, operation_id: str = ""
+        self, shard: int, consistency: int, session: bytes, node: FakeNode, write: Eventual | None = None
     ) -> kv_pb2.Served:
-        indexes, operations = parse_token(session)
-        indexes[shard] = max(indexes.get(shard, 0), node.applied(shard))
-        if operation_id:
-            operations = [*operations, operation_id]
+        """Return a response's metadata. As on a real node, the shard's position is the token's last one."""
+        others = parse_token(session)
+        seen = others.pop(shard, kv_pb2.SessionPosition())
+        position = kv_pb2.SessionPosition(
+            shard=shard, revision=max(seen.revision, node.applied(shard)), generation=self.cluster.generation
+        )
+        writes = sorted(self._writes_in(seen) + ([write] if write else []), key=lambda each: each.sequence)
+        for latest in {each.origin: each for each in writes}.values():
+            if not 0 < latest.revision <= node.applied(shard):
+                position.origins.add(node=latest.origin, incarnation=1, sequence=latest.sequence)
         return kv_pb2.Served(
             node=node.name,
             role=kv_pb2.ROLE_LEADER if self.cluster.leaders[shard] == node.name else kv_pb2.ROLE_FOLLOWER,
@@ -483,7 +489,7 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
             revision=node.applied(shard),
             hlc=node.applied(shard) << 16,
             staleness_ms=0 if consistency == kv_pb2.CONSISTENCY_STRONG else None,
-            session=make_token(indexes, operations),
+            session=kv_pb2.SessionToken(positions=[*others.values(), position]).SerializeToString(),
         )
 
 
@@ -510,6 +516,7 @@ class FakeCluster:
         self.holds_eventual = False
         """If True, eventual writes stay pending until the test calls `settle`."""
         self.epoch = 1
+        self.generation = 1
         self.states: dict[str, int] = {}
         self.key_hash = KEY_HASH
 
@@ -562,7 +569,7 @@ class FakeCluster:
     def settle(self) -> None:
         """Append all pending eventual writes to their logs.
 
-        A write is superseded if the key has a strong write that the accepting node had not applied.
+        A write is superseded if the key has a strong write that neither its origin nor its client had seen.
         """
         for write in self.pending():
             shard = self.shards[write.shard]
@@ -599,24 +606,13 @@ class FakeCluster:
         )
 
 
-def make_token(indexes: dict[int, int], operations: list[str]) -> bytes:
-    """Return a session token with an index for each shard, and the id of each eventual write as an origin."""
-    token = kv_pb2.SessionToken(
-        positions=[{"shard": shard, "revision": index} for shard, index in sorted(indexes.items())]
-    )
-    for operation in dict.fromkeys(operations):
-        token.positions[0].origins.add(node=operation)
-    return token.SerializeToString()
-
-
-def parse_token(token: bytes) -> tuple[dict[int, int], list[str]]:
-    """Return the highest index of each shard and all operation ids in one or more concatenated tokens."""
-    indexes: dict[int, int] = {}
-    operations: list[str] = []
+def parse_token(token: bytes) -> defaultdict[int, kv_pb2.SessionPosition]:
+    """Merge one or more concatenated tokens into one position for each shard."""
+    positions: defaultdict[int, kv_pb2.SessionPosition] = defaultdict(kv_pb2.SessionPosition)
     for position in kv_pb2.SessionToken.FromString(token).positions:
-        indexes[position.shard] = max(position.revision, indexes.get(position.shard, 0))
-        operations += [origin.node for origin in position.origins]
-    return indexes, operations
+        position.revision = max(position.revision, positions[position.shard].revision)
+        positions[position.shard].MergeFrom(position)
+    return positions
 
 
 @contextmanager

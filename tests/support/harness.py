@@ -388,7 +388,7 @@ class Writers:
 
 
 async def verify(client: kvclient.AsyncClient, ledger: Ledger, name: str) -> None:
-    """Assert that every acknowledged write is present. An eventual write may be settled instead."""
+    """Assert that every acknowledged write is present. An eventual write may still be on its way."""
     present = {
         item.key: item.value async for item in client.range(prefix=name, timeout=CONVERGENCE_TIMEOUT_S)
     }
@@ -399,6 +399,9 @@ async def verify(client: kvclient.AsyncClient, ledger: Ledger, name: str) -> Non
     for key, (value, operation_id) in ledger.eventual.items():
         if present.get(key) != value:
             await until_async(lambda i=operation_id: _settled(client, i), what=f"the outcome of {key!r}")  # type: ignore[misc]
+            found = await client.get(key, timeout=CONVERGENCE_TIMEOUT_S)
+            assert found is not None, f"the acknowledged eventual write of {key!r} is lost"
+            assert found.value == value
 
 
 async def _settled(client: kvclient.AsyncClient, operation_id: str) -> bool:

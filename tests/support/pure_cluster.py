@@ -174,6 +174,7 @@ class PureCluster:
             now=self.now(name),
             proposal_bytes=ProposalBytes(),
             on_configured=lambda replica: None,
+            monotonic=lambda: self.now(name),
         )
         now = self.now(name)
         node.replica.restore_local_rows(disk.store.scan(SHARD, LOCAL, bytes([LOCAL[0] + 1])), now)
@@ -338,6 +339,12 @@ class PureCluster:
         """Submit an eventual write to a node."""
         node = self.nodes[name]
         node.replica.accept(key, value, 0, token, self.now(name))
+        self.drain(node)
+
+    def collect_garbage(self, name: NodeName) -> None:
+        """Let a leader collect tombstones, and forget those that every member has seen."""
+        node = self.nodes[name]
+        node.replica.maybe_collect(min(node.replica.floors().values()))
         self.drain(node)
 
     def send_heartbeats(self, name: NodeName) -> None:

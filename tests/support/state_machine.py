@@ -53,9 +53,10 @@ class Machine:
         """Apply an entry that sequences eventual writes."""
         return self.do(Command(sequence=replication_pb2.SequenceCommand(writes=writes)), hlc)
 
-    def collect(self, horizon: int) -> object:
-        """Garbage-collect the tombstones up to index `horizon`."""
-        return self.do(Command(collect=replication_pb2.CollectCommand(horizon=horizon)))
+    def collect(self, horizon: int, forget: int | None = None, limit: int = 1_000) -> object:
+        """Collect the tombstones up to index `horizon`. Those after `forget`, if given, are archived."""
+        forget = horizon if forget is None else forget
+        return self.do(Command(collect={"horizon": horizon, "forget": forget, "limit": limit}))
 
     def transact(self, part: Part, hlc: int = NOW, request: RequestId | None = None) -> object:
         """Apply a single-shard transaction."""
@@ -128,6 +129,7 @@ def eventual(
     base: int = 99,
     node: str = "b",
     incarnation: int = 1,
+    **fields: Any,
 ) -> EventualWrite:
     """Return an eventual put, or a delete if `value` is None. The default base has seen every entry."""
     return EventualWrite(
@@ -139,6 +141,7 @@ def eventual(
         key=key,
         value=value or b"",
         deletion=value is None,
+        **fields,
     )
 
 

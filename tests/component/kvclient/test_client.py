@@ -324,8 +324,8 @@ async def test_session_consistency_requires_a_session(kv: kvclient.AsyncClient) 
         assert await kv.session().batch().get("k", consistency=consistency).run() == [None]
 
 
-async def test_session_rejects_a_token_that_is_not_bytes(kv: kvclient.AsyncClient) -> None:
-    for token in ("abc", None, 7):
+async def test_session_rejects_a_token_that_is_neither_bytes_nor_text(kv: kvclient.AsyncClient) -> None:
+    for token in (["abc"], 0, 7):
         with pytest.raises(errors.InvalidArgument) as caught:
             kv.session(token)  # type: ignore[arg-type]
         assert caught.value.field == "token"

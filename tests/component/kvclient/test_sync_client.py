@@ -91,7 +91,7 @@ def test_sync_client_rejects_invalid_arguments(running: Running) -> None:
         with pytest.raises(errors.InvalidArgument):
             kv.get("k", consistency="session")
         with pytest.raises(errors.InvalidArgument):
-            kv.session("abc")  # type: ignore[arg-type]
+            kv.session(7)  # type: ignore[arg-type]
         batch = kv.batch()
         batch.run()
         with pytest.raises(errors.InvalidArgument):

@@ -130,8 +130,7 @@ async def test_session_txn_sends_its_token_and_receives_one_that_covers_all_shar
     result = await session.txn().then(*(Put(key, "v") for key in keys)).commit()
     assert [request.session for node in cluster.nodes.values() for request in node.transactions] == [sent]
     assert {served.shard for served in result.served} == {cluster.shard_of(key) for key in keys}
-    assert parse_token(session.token)[0].keys() >= {served.shard for served in result.served}
-    assert len(session._token.parts()) == 1
+    assert parse_token(session.token).keys() >= {served.shard for served in result.served}
     for key in ["before", *keys]:
         assert await session.get(key) is not None
 

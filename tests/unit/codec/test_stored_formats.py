@@ -22,8 +22,20 @@ from kvnode.types import Change, Origin
 EDGES = [0, *((1 << bits) + off for bits in range(1, 64) for off in (-1, 0)), (1 << 64) - 1]
 
 
+@pytest.mark.parametrize("field", EventualWrite.DESCRIPTOR.fields, ids=lambda field: field.name)
+def test_write_keeps_each_field_of_its_message(field: Any) -> None:
+    values = {
+        field.TYPE_STRING: "x",
+        field.TYPE_BYTES: b"x",
+        field.TYPE_BOOL: True,
+        field.TYPE_MESSAGE: [{"node": "x"}],
+    }
+    data = EventualWrite(**{field.name: values.get(field.type, 7)}).SerializeToString()
+    assert decode_write(data).copy().encode() == data
+    assert decode_write(data) != decode_write(b"")
+
+
 def test_eventual_write_is_encoded_as_the_library_encodes_it() -> None:
-    assert len(EventualWrite.DESCRIPTOR.fields) == 12, "`Write` would lose the new field"
     for number in EDGES:
         changes: list[tuple[Change, dict[str, Any]]] = [
             (b"v", {"value": b"v"}),

@@ -18,6 +18,7 @@ from tests.support.fake_cluster import ConstantRandom
 STRONG = get_call("k", Consistency.STRONG, None)
 EVENTUAL = get_call("k", Consistency.EVENTUAL, None)
 WRITE = put_call("k", "v", Consistency.STRONG, None, None)
+EVENTUAL_WRITE = put_call("k", "v", Consistency.EVENTUAL, None, None)
 
 
 def topology(
@@ -53,6 +54,28 @@ def test_strong_calls_go_to_the_leader_and_others_to_the_nearest_replica(router:
         router.health.of(address).on_latency(latency)
     assert router.node_for(STRONG, 0.0) == "h:1"
     assert router.node_for(EVENTUAL, 0.0) == "h:3"
+
+
+@pytest.mark.parametrize(
+    ("leader_s", "follower_s", "chosen"),
+    [(0.0005, 0.0001, "h:1"), (0.014, 0.01, "h:1"), (0.02, 0.01, "h:2")],
+)
+def test_eventual_calls_prefer_the_leader_unless_a_replica_is_clearly_nearer(
+    router: Router, leader_s: float, follower_s: float, chosen: str
+) -> None:
+    for address, latency in (("h:1", leader_s), ("h:2", follower_s), ("h:3", 1.0)):
+        router.health.of(address).on_latency(latency)
+    assert router.node_for(EVENTUAL_WRITE, 0.0) == router.node_for(EVENTUAL, 0.0) == chosen
+    router.health.on_failure("h:1", 0.0)
+    assert router.node_for(EVENTUAL_WRITE, 0.0) == "h:2"
+
+
+def test_only_reads_try_random_or_unmeasured_replicas() -> None:
+    router = Router(("h:1", "h:2", "h:3"), random.Random(1))
+    router.load(topology(), 0.0)
+    router.health.of("h:1").on_latency(0.01)
+    assert {router.node_for(EVENTUAL_WRITE, 0.0) for _ in range(1_000)} == {"h:1"}
+    assert {router.node_for(EVENTUAL, 0.0) for _ in range(1_000)} == {"h:1", "h:2", "h:3"}
 
 
 def test_failed_leader_is_avoided_until_a_probe_succeeds(router: Router) -> None:

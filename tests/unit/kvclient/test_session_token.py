@@ -1,47 +1,112 @@
-"""Tests how a session merges the tokens in its responses."""
+"""Tests how a session and a client merge the tokens in their responses."""
 
 from __future__ import annotations
 
+import threading
+
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvclient._session import SessionToken
-from tests.support.fake_cluster import make_token, parse_token
+from kvapi.v1.kv_pb2 import Served, SessionPosition
+from kvapi.v1.kv_pb2 import SessionToken as TokenMessage
+from kvclient._session import SEEN_NODES_MAX, ClientSeen, Positions, SessionToken, positions_of, text_of
+from kvclient.errors import SessionInvalid
+from kvnode import rules
 
 
-def test_sequential_responses_replace_the_token() -> None:
+def at(
+    revision: int, shard: int = 0, generation: int = 1, incarnation: int = 1, **pending: int
+) -> SessionPosition:
+    """Return a position. `pending` has the sequence number of each node's last pending write."""
+    origins = [{"node": node, "incarnation": incarnation, "sequence": last} for node, last in pending.items()]
+    return SessionPosition(shard=shard, revision=revision, generation=generation, origins=origins)
+
+
+def served(*positions: SessionPosition) -> Served:
+    """Return the metadata of a response from the shard of the last position."""
+    return Served(shard=positions[-1].shard, session=TokenMessage(positions=positions).SerializeToString())
+
+
+def seen_after(*responses: Served) -> SessionPosition:
+    """Return the field `seen` of an eventual write to shard 0 by a client that has had these responses."""
+    client = ClientSeen(threading.Lock())
+    for response in responses:
+        client.on_served(response)
+    position = SessionPosition()
+    client.fill(position, 0)
+    return position
+
+
+def test_sequential_responses_replace_the_position() -> None:
     """A response without a token changes nothing."""
     token = SessionToken()
-    for received in (b"t1", b"t2", b"", b"t2"):
-        token.on_response(token.parts(), [received])
-    assert token.current() == b"t2"
+    for response in (served(at(1, n1=1)), served(at(2)), Served()):
+        token.on_response(token.positions, [response])
+    assert positions_of(token.current()) == [at(2)]
 
 
-def test_tokens_of_concurrent_responses_are_concatenated() -> None:
-    """The next request carries both tokens, and its response replaces both."""
-    token = SessionToken(b"t0")
-    sent = token.parts()
-    token.on_response(sent, [b"a"])
-    token.on_response(sent, [b"b"])
-    assert token.current() == b"ab"
-    token.on_response(token.parts(), [b"c"])
-    assert token.current() == b"c"
+def test_concurrent_response_settles_only_the_writes_that_its_request_has_carried() -> None:
+    token = SessionToken([at(1, n1=1, n2=1)])
+    sent = token.positions
+    token.on_response(sent, [served(at(1, n1=1, n2=2))])
+    token.on_response(sent, [served(at(5))])
+    assert positions_of(token.current()) == [at(5, n2=2)]
+
+
+def test_response_from_several_shards_settles_no_write() -> None:
+    token = SessionToken([at(1, n1=1)])
+    token.on_response(token.positions, [served(at(2)), served(at(3, shard=1))])
+    assert positions_of(token.current()) == [at(2, n1=1), at(3, shard=1)]
+
+
+def test_tokens_of_different_generations_cannot_be_combined() -> None:
+    with pytest.raises(SessionInvalid):
+        SessionToken([at(1), at(1, generation=2)])
 
 
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 3), st.integers(1, 50)), max_size=60))
 def test_token_covers_every_response_in_any_interleaving(steps: list[tuple[bool, int, int]]) -> None:
-    """The test's server merges the tokens that it receives, as a real node does."""
+    """The test's server advances the token that it receives, as a real node does."""
     token = SessionToken()
     seen = dict[int, int]()
-    in_flight: list[tuple[tuple[bytes, ...], int, int]] = []
+    in_flight: list[tuple[Positions, int, int]] = []
     for begins, shard, index in steps:
         if begins or not in_flight:
-            in_flight.append((token.parts(), shard, index))
+            in_flight.append((token.positions, shard, index))
             continue
         sent, shard, index = in_flight.pop(index % len(in_flight))
-        merged, _ = parse_token(b"".join(sent))
-        merged[shard] = max(index, merged.get(shard, 0))
-        token.on_response(sent, [make_token(merged, [])])
+        others = dict(sent)
+        reached = max(index, others.pop(shard, at(0)).revision)
+        token.on_response(sent, [served(*others.values(), at(reached, shard, n1=reached))])
         seen[shard] = max(index, seen.get(shard, 0))
-    covered, _ = parse_token(token.current())
-    assert covered == seen
+    assert positions_of(token.current()) == [at(index, shard, n1=index) for shard, index in seen.items()]
+
+
+@given(st.integers(0, 2**64 - 1))
+def test_text_form_round_trips(revision: int) -> None:
+    assert positions_of(text_of(served(at(revision)).session)) == [at(revision)]
+
+
+def test_client_keeps_the_highest_index_and_write_of_each_shard() -> None:
+    responses = [served(at(5, n1=2)), served(at(3, n1=1, n2=1)), served(at(9, shard=1, n3=1)), Served()]
+    assert seen_after(*responses) == at(5, n1=2, n2=1)
+
+
+def test_client_keeps_only_the_latest_incarnation_of_a_node() -> None:
+    latest = at(1, incarnation=2, n1=1)
+    assert seen_after(served(at(1, n1=8)), served(latest), served(at(1, n1=9))) == latest
+
+
+def test_client_counts_the_votes_that_a_watch_has_shown() -> None:
+    assert seen_after(served(SessionPosition(generation=1, revision=3, voted=4))) == at(4)
+
+
+def test_client_starts_again_in_a_new_generation() -> None:
+    assert seen_after(served(at(9, n1=9)), served(at(1, generation=2))) == at(1, generation=2)
+
+
+def test_client_names_only_as_many_recent_nodes_as_a_server_accepts() -> None:
+    names = [f"n{number}" for number in range(SEEN_NODES_MAX + 2)]
+    seen = seen_after(*(served(at(1, **{name: 1})) for name in names))
+    assert [origin.node for origin in seen.origins] == names[-rules.SEEN_NODES_MAX :]

@@ -373,8 +373,7 @@ class Schedule(PureCluster):
             self.drain(node)
         else:
             self._record(f"collect {node.name}")
-            node.replica.maybe_collect(self.names)
-            self.drain(node)
+            self.collect_garbage(node.name)
 
     def heal(self) -> None:
         """Remove all faults and run until the cluster has one leader and all replicas have converged."""
@@ -420,6 +419,7 @@ class Schedule(PureCluster):
             assert machine.eventual.sequenced[origin] >= sequence, (
                 f"accepted write {sequence} of {origin} was lost"
             )
+        assert not machine.eventual.quarantine.total, "a write had seen less than its replica's floor"
         for node in self.nodes.values():
             assert node.replica.machine.eventual.sequenced.encode() == machine.eventual.sequenced.encode()
             assert node.replica.machine.state_hash == machine.state_hash

@@ -97,10 +97,10 @@ def test_later_write_of_same_origin_wins_despite_older_timestamp() -> None:
 
 @pytest.mark.parametrize(
     ("base", "survives"),
-    [(0, False), (1, False), (2, False), (3, False), (4, True)],
+    [(0, False), (1, True), (2, True), (3, True), (4, True)],
 )
-def test_write_survives_transaction_only_if_base_includes_commit(base: int, survives: bool) -> None:
-    """The prepare is at index 1 and the commit at 4. An origin with a base below 4 had not seen the write."""
+def test_write_survives_transaction_only_if_base_includes_vote(base: int, survives: bool) -> None:
+    """The vote is at index 1 and the commit at 4. The client may have its response from the vote on."""
     machine = locked(put())
     machine.put(b"other")
     machine.put(b"other")
@@ -114,9 +114,9 @@ def test_write_survives_transaction_only_if_base_includes_commit(base: int, surv
 
 @pytest.mark.parametrize(("commit", "value"), [(True, b"t"), (False, b"e")])
 def test_blocked_write_is_superseded_only_if_transaction_commits(commit: bool, value: bytes) -> None:
-    """The blocked write had not seen the transaction's write, so its later timestamp does not matter."""
+    """The blocked write had not seen the transaction's vote, so its later timestamp does not matter."""
     machine = locked(put())
-    machine.sequence(eventual(1, base=1, hlc=NOW + 100))
+    machine.sequence(eventual(1, base=0, hlc=NOW + 100))
     machine.decide(ONE, commit=commit)
     assert machine.value() == value
     assert ((B, 1) in machine.eventual.superseded) is commit

@@ -1,4 +1,4 @@
-"""Tests of `Replica`: outcomes of proposals, flushes, snapshots, staleness and tombstone GC."""
+"""Tests of `Replica`: outcomes of proposals, flushes, snapshots and staleness."""
 
 from __future__ import annotations
 
@@ -372,24 +372,3 @@ def test_no_staleness_bound_until_leader_applies_earlier_terms() -> None:
     replica.raft.commit = 5
     assert replica.staleness(cluster.now("1")) is None
     assert not replica.caught_up or replica.staleness_tracker.at is not None
-
-
-# ---- tombstones ------------------------------------------------------------------------------------------
-
-
-def test_tombstone_gc_waits_for_all_live_replicas() -> None:
-    """A pending eventual write on any live replica blocks GC above its base index."""
-    cluster = cluster_with_leader()
-    cluster.propose("1", Command(delete=replication_pb2.DeleteCommand(key=b"k")), "d")
-    cluster.accept("3", b"k", b"v", "e")
-    cluster.settle()
-    cluster.propose("1", put(b"other"), "w")
-    cluster.settle()
-    cluster.send_heartbeats("1")
-    cluster.settle()
-    replica = cluster.nodes["1"].replica
-    before = replica.raft.log.last_index
-    replica.maybe_collect(["1", "2", "3"])
-    assert replica.raft.log.last_index == before
-    replica.maybe_collect(["1", "2"])
-    assert replica.raft.log.last_index == before + 1

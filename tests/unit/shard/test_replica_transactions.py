@@ -115,20 +115,20 @@ def test_eventual_write_to_locked_key_is_blocked_on_every_replica(cluster: PureC
 
 
 def test_gc_keeps_tombstones_above_base_of_blocked_write(cluster: PureCluster) -> None:
-    """Otherwise the GC threshold would supersede the blocked write."""
+    """Otherwise the blocked write would be quarantined."""
     cluster.accept("2", b"k", b"e", "e")
     settle(cluster)
     cluster.propose("1", Command(delete=replication_pb2.DeleteCommand(key=b"gone")), "d")
     settle(cluster)
     leader = cluster.nodes["1"].replica
-    for _ in range(2):
-        leader.maybe_collect(cluster.names)
+    for _ in range(4):
+        cluster.collect_garbage("1")
         settle(cluster)
-    assert leader.machine.rows.tombstones == 1
+    assert leader.machine.rows.archive.count == 1
     resolve(cluster)
-    leader.maybe_collect(cluster.names)
+    cluster.collect_garbage("1")
     settle(cluster)
-    assert leader.machine.rows.tombstones == 0
+    assert (leader.machine.rows.tombstones, leader.machine.rows.archive.count) == (0, 0)
 
 
 def test_leader_stops_sequencing_at_blocked_write_count_limit(

@@ -11,6 +11,7 @@ from kvnode.shard.version import decode_version, encode_version
 from kvnode.storage.memtable import Table
 from tests.support.memory_store import MemoryStore
 from tests.support.snapshot_rows import checked
+from tests.support.state_machine import Machine, eventual
 
 
 @pytest.mark.parametrize(
@@ -20,6 +21,8 @@ from tests.support.snapshot_rows import checked
         (b"m", bytes(60)),
         (b"m", bytes(72) + b"\x05n1"),
         (b"n", b"x"),
+        (b"F", b"x"),
+        (b"Q", b"x"),
         (b"c1", b"\xff"),
         (b"s" + bytes(8), b""),
         (b"w1", b""),
@@ -59,3 +62,31 @@ def test_snapshot_with_replica_local_rows_is_rejected() -> None:
     with pytest.raises(Corrupt, match="of an unknown kind"):
         list(checked([(b"l1", b"")], Position(1, 1)))
     assert META == b"m"
+
+
+@pytest.mark.parametrize(
+    ("key", "row"),
+    [
+        (b"F", bytes(31)),
+        (b"Fx", bytes(32)),
+        (b"Q", bytes(17)),
+        (b"Q1", b""),
+        (b"Q" + bytes(8), b"\xff"),
+        (b"dx", encode_version(None, order=b"\xff")),
+        (b"f", encode_version(None)),
+        (b"fx", encode_version(b"not a tombstone")),
+        (b"fx", encode_version(None, order=b"\xff")),
+        (b"i" + bytes(8), b""),
+        (b"i" + bytes(9), b"x"),
+    ],
+)
+def test_snapshot_with_malformed_archive_quarantine_or_order_is_rejected(key: bytes, row: bytes) -> None:
+    machine = Machine()
+    machine.delete(b"forgotten")
+    machine.delete(b"archived")
+    machine.collect(2, forget=1)
+    machine.sequence(eventual(1, b"quarantined", base=0), eventual(2, b"ordered"))
+    rows = dict(checked(machine.stored_rows(), Position(4, 1)))
+    rows[key] = row
+    with pytest.raises(Corrupt):
+        checked(sorted(rows.items()), Position(4, 1))

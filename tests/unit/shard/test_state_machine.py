@@ -182,8 +182,8 @@ def test_eventual_deletion_leaves_a_tombstone() -> None:
 # ---- garbage collection ----------------------------------------------------------------------------------
 
 
-def test_gc_threshold_replaces_collected_tombstone() -> None:
-    """The threshold supersedes a write that had not seen the delete, but not a write that had."""
+def test_forgotten_tombstone_still_keeps_its_key_deleted() -> None:
+    """A write that had not seen the delete has no effect, unlike a write that had."""
     machine = Machine()
     machine.put()
     machine.delete()

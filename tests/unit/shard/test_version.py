@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.errors import Corrupt
-from kvnode.shard.version import Version, decode_version, encode_version, row_of
+from kvnode.shard.version import Version, decode_version, encode_version, plain_value, row_of
 
 U64 = st.integers(0, 2**64 - 1)
 NODES = st.text(max_size=63).filter(lambda text: len(text.encode()) < 256)
@@ -22,7 +22,7 @@ INTEGERS = dict.fromkeys(
 
 @given(
     st.one_of(
-        st.builds(Version, value, node=NODES, expires=expires, lease=lease, **INTEGERS)
+        st.builds(Version, value, node=NODES, order=VALUES, expires=expires, lease=lease, **INTEGERS)
         for value, expires, lease in TRAILING_FIELDS
     )
 )
@@ -37,3 +37,20 @@ def test_truncated_version_raises_corrupt(size: int) -> None:
     row = encode_version(b"", node="node")
     with pytest.raises(Corrupt):
         decode_version(row[:size])
+
+
+@pytest.mark.parametrize("size", [1, 255, 256, 2_000])
+def test_order_does_not_disturb_the_fields_after_it(size: int) -> None:
+    version = Version(b"value", node="node", order=b"o" * size)
+    assert plain_value(row_of(version)) == b"value"
+    version.keyspace_revision = 3
+    version.lease = 4
+    assert decode_version(row_of(version)) == version
+
+
+@pytest.mark.parametrize("missing", range(1, 6))
+def test_version_that_ends_inside_its_order_is_malformed(missing: int) -> None:
+    row = encode_version(b"", node="node", order=b"abc")[:-missing]
+    assert plain_value(row) is None
+    with pytest.raises(Corrupt):
+        decode_version(row)

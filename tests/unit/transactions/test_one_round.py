@@ -9,7 +9,6 @@ import pytest
 
 from kvapi.v1 import kv_pb2, two_phase_commit_pb2
 from kvnode.codec.messages import DecideRequest, PrepareRequest
-from kvnode.concurrency.lock_wait_queue import EVENTUAL_WAIT_MAX
 from kvnode.errors import DeadlineExpired, NoSpace, OutcomeUnknown
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.transactions.pushes import REQUEST_TIMEOUT
@@ -52,11 +51,11 @@ async def test_eventual_write_directly_after_a_transaction_is_not_superseded(
 
 
 @simulated
-async def test_eventual_write_waits_only_briefly_for_a_stuck_lock(harness: TwoPhaseHarness) -> None:
+async def test_eventual_write_does_not_wait_for_a_stuck_lock(harness: TwoPhaseHarness) -> None:
     await harness.lock(ONE, put(harness.key(0)))
     began = harness.loop.time()
     await harness.serve(kv_pb2.PutRequest(key=harness.key(0), value=b"v", consistency=EVENTUAL))
-    assert harness.loop.time() - began == pytest.approx(EVENTUAL_WAIT_MAX, abs=0.01)
+    assert harness.loop.time() - began == pytest.approx(0, abs=0.01)
 
 
 @simulated

@@ -18,6 +18,7 @@ from kvapi.v1 import (
     replication_pb2,
     two_phase_commit_pb2,
 )
+from kvnode import limits, rules
 from kvnode.api.validation.peer import PeerValidator
 from kvnode.codec.messages import (
     AppendRequest,
@@ -125,6 +126,11 @@ MALFORMED = {
         eventual(hlc=U64),
         eventual(base=U64),
     ],
+    "batches[0].writes[0].skipped": [eventual(skipped=1), eventual(replaced_by=U64), eventual(place=1)],
+    "batches[0].writes[0].after": [
+        eventual(after=[{"node": "n3"}] * (rules.SEEN_NODES_MAX + 1)),
+        eventual(after=[{"node": "n" * (limits.MEMBER_NAME_SIZE_MAX + 1)}]),
+    ],
     "batches[0].sequenced": [eventual({"sequenced": U64})],
     "participants": [prepare(participants=[1]), prepare(participants=[0, 0, 1]), prepare(participants=[])],
     "transaction.start": [prepare(transaction=two_phase_commit_pb2.TransactionId(start=U64, id=b"i" * 16))],
@@ -160,6 +166,8 @@ def test_malformed_peer_request_is_rejected_with_its_field(field: str, request_:
     "message",
     [
         eventual(),
+        eventual(sequence=3, skipped=2, replaced_by=4),
+        eventual(after=[{"node": "n" * limits.MEMBER_NAME_SIZE_MAX}] * rules.SEEN_NODES_MAX),
         prepare(),
         introduction(),
         sent_by("n3", AppendRequest(appends=[append((3, 2), 3)])),

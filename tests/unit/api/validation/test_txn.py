@@ -126,6 +126,7 @@ BAD: dict[str, tuple[Txn, str]] = {
     "consistency of a put": (txn(put(consistency=EVENTUAL)), "then[0].put.consistency"),
     "if_revision of a put": (txn(put(if_revision=0)), "then[0].put.if_revision"),
     "if_revision of a delete": (txn(delete(if_revision=3)), "then[0].delete.if_revision"),
+    "seen": (txn(put(seen={"revision": 1})), "then[0].put.seen"),
     "acks": (txn(put(acks=1)), "then[0].put.acks"),
     "session of a put": (txn(put(session=b"s")), "then[0].put.session"),
     "session of a range": (txn(ranged(session=b"s")), "then[0].range.session"),

@@ -168,17 +168,17 @@ def test_restore_skips_sequenced_writes_and_continues_the_numbering(sequenced: i
     assert [w.sequence for w in pending.on_batch(batch(5, 6), sequenced, 0.0)] == [6]
 
 
-def test_own_floor_is_the_oldest_pending_base_of_any_local_incarnation() -> None:
-    """Tombstones above the floor may still be needed. Other nodes report the floor for their own writes."""
+def test_floor_is_the_oldest_pending_base_of_any_origin() -> None:
+    """Tombstones above the floor may still be needed. A peer's write counts, as it may outlive its origin."""
     pending = new_pending()
-    assert pending.own_floor(40) == 40
-    pending.on_batch(batch(1), 0, 0.0)
-    assert pending.own_floor(40) == 40
+    assert pending.floor(40) == 40
     pending.accept(b"k", b"v", 1, 30, 0.0)
     pending.restore(write_of(to_generated(write(1, origin=Origin("a", 6), base=20))), 0, 0.0)
-    assert pending.own_floor(40) == 20
+    assert pending.floor(40) == 20
     pending.on_sequenced(Origin("a", 6), 1)
-    assert pending.own_floor(40) == 30
+    assert pending.floor(40) == 30
+    pending.on_batch(batch(1), 0, 0.0)
+    assert pending.floor(40) == 0
 
 
 # ---- replication to peers ----------------------------------------------------------------------------------
