@@ -161,8 +161,7 @@ async def test_eventual_read_returns_a_pending_write_as_tentative(
     cluster.holds_eventual = True
     node = next(iter(cluster.nodes.values()))
     for other in cluster.nodes.values():
-        if other is not node:
-            kv._context.router.health.of(other.address).on_latency(9.0)
+        kv._context.router.health.of(other.address).on_latency(0.001 if other is node else 9.0)
     await kv.put("k", "v", consistency="eventual")
     tentative = [await kv.get("k", consistency="eventual") for _ in range(20)]
     assert any(value is not None and value.tentative for value in tentative)

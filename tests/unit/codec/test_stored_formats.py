@@ -22,7 +22,7 @@ from kvnode.types import Change, Origin
 EDGES = [0, *((1 << bits) + off for bits in range(1, 64) for off in (-1, 0)), (1 << 64) - 1]
 
 
-@pytest.mark.parametrize("field", EventualWrite.DESCRIPTOR.fields, ids=lambda field: field.name)
+@pytest.mark.parametrize("field", list(EventualWrite.DESCRIPTOR.fields), ids=lambda field: field.name)
 def test_write_keeps_each_field_of_its_message(field: Any) -> None:
     values = {
         field.TYPE_STRING: "x",

@@ -210,14 +210,12 @@ async def test_bounded_read_waits_for_a_lock_and_eventual_read_does_not(
 # ---- eventual writes blocked by locks ----
 
 
-@pytest.mark.parametrize(
-    ("commit", "state"), [(False, kv_pb2.OPERATION_STATE_APPLIED), (True, kv_pb2.OPERATION_STATE_SUPERSEDED)]
-)
+@pytest.mark.parametrize("commit", [False, True])
 @simulated
 async def test_eventual_write_blocked_by_a_transaction_is_pending(
-    harness: TwoPhaseHarness, commit: bool, state: int
+    harness: TwoPhaseHarness, commit: bool
 ) -> None:
-    """The write is in the log. It is applied if the transaction aborts, and superseded if it commits."""
+    """The write is in the log. It has seen the vote, so it is applied after either decision."""
     key = harness.key(0)
     await harness.lock(ONE, put(key, b"strong"))
     written = await write(harness, key, b"eventual", EVENTUAL)
@@ -227,7 +225,9 @@ async def test_eventual_write_blocked_by_a_transaction_is_pending(
     assert (await harness.router.operation(asked, harness.context())).state == kv_pb2.OPERATION_STATE_PENDING
     await harness.decide(ONE, commit)
     after = await harness.router.operation(asked, harness.context())
-    assert (after.state, after.key, after.revision) == (state, key, harness.replica.applied)
+    assert after.state == kv_pb2.OPERATION_STATE_APPLIED
+    assert (after.key, after.revision) == (key, harness.replica.applied)
+    assert (await read(harness, key, EVENTUAL)).value == b"eventual"
 
 
 @simulated

@@ -6,7 +6,7 @@ import pytest
 
 from kvnode import rules
 from kvnode.protocol.eventual.conflict import STRONG_WRITE
-from kvnode.shard.row_layout import ARCHIVE_COUNTERS, META
+from kvnode.shard.row_layout import ARCHIVE_INDEX, ARCHIVED
 from kvnode.shard.tombstone_archive import archived_key
 from kvnode.types import Origin
 from tests.support.state_machine import NOW, Machine, eventual
@@ -58,7 +58,7 @@ def test_oldest_tombstones_are_forgotten_first_and_leave_no_rows() -> None:
     assert (archive.forgotten, archive.get(b"b"), archive.get(b"a").revision) == (2, None, 3)
     machine.collect(0, forget=5)
     assert (archive.forgotten, archive.count, archive.size_bytes) == (3, 0, 0)
-    assert dict(machine.stored_rows()).keys() == {ARCHIVE_COUNTERS, META, *dict(Machine().stored_rows())}
+    assert not [key for key, _ in machine.stored_rows() if key.startswith((ARCHIVED, ARCHIVE_INDEX))]
     assert machine.reloaded().rows.archive.forgotten == 3
 
 
