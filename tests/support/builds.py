@@ -10,7 +10,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 RELEASE_0_1 = "cca3f52c11b1268742ab4fb03164a7282e16abf0"
-PREVIOUS = "3478def3f1e9ea2efc1dfbb709706168c4eb4091"
+PREVIOUS = "433c598e8c12c2fc0ffa91ca6ab5e30a51c1976e"
 """The earliest commit that supports this build's oldest cluster version. See tests/frozen/README.md."""
 
 
