@@ -204,6 +204,14 @@ def archive(log: Recorder) -> None:
     for limit in (1, 9):
         log.do(f"of up to {limit} archived keys", collect={"forget": log.machine.applied, "limit": limit})
         log.do(f"of up to {limit} quarantined writes", collect={"discard_quarantined": limit})
+    base = log.machine.applied
+    for node in "fg":
+        log.do(
+            "after a pending write",
+            delete_prefix={"prefix": b"p/", "limit": 9, "after": _vector(**{node: 2})},
+        )
+    for number, key in enumerate((b"p/seen", b"outside", b"p/unseen"), 1):
+        log.sequence("beside a deleted prefix", eventual(number, key, node="f", base=base))
 
 
 def archive_limits(log: Recorder) -> None:
