@@ -143,6 +143,14 @@ class CompareFailed(KvnodeError):
     definite = True
 
 
+class WouldBlock(KvnodeError):
+    """A nonblocking request would have to wait for a lock or for a lagging replica. Nothing was stored."""
+
+    code = 9
+    reason = "WOULD_BLOCK"
+    definite = True
+
+
 class NotANumber(KvnodeError):
     """The operation needs a number, but the key's value is not a signed 64-bit integer."""
 

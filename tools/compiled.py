@@ -37,6 +37,7 @@ CLIENT = (
     "kvclient/_batcher.py",
     "kvclient/_concurrency_limit.py",
     "kvclient/_health.py",
+    "kvclient/_lanes.py",
     "kvclient/_routing.py",
     "kvcommon/hashing.py",
     "kvcommon/histogram.py",

@@ -121,7 +121,7 @@ SECTIONS: dict[str, Sequence[Panel]] = {
         ),
         Panel(
             "Errors by outcome",
-            "Errors per second. COMPARE_FAILED and CONFLICT are normal results of contention.",
+            "Errors per second. COMPARE_FAILED, CONFLICT and WOULD_BLOCK are normal results of contention.",
             "reqps",
             [Query(f"sum by (outcome) ({rate('kvnode_requests_total', KV_NOT_OK)})", "{{outcome}}")],
             stacked=True,

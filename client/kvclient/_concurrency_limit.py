@@ -1,4 +1,4 @@
-"""An adaptive limit on the operations that one client has in flight. Further operations wait in order.
+"""An adaptive limit on a client's operations of one kind that are in flight. Further operations wait.
 
 A waiting operation costs the cluster nothing, and its default timeout has not started yet, so an application
 may start any number at once. By Little's law the limit also bounds the latency of admitted operations.
@@ -8,13 +8,17 @@ starts small, grows with fast responses while it is in use, and halves when a no
 response halves it too (Brakmo, Peterson: "TCP Vegas", JSAC 1995): waiting for timeouts would be too late,
 because their retries add more load.
 
+The lanes (see `_lanes`) take turns, and any of them may use the whole limit. A slow lane would soon hold all
+of it, so each lane may also use an equal share of the limit, whatever the others have in flight.
+
 An operation that is being retried does not count, so that a shard without a leader does not block the others.
 The number of such operations is bounded, or the whole queue would drain into that shard and fail.
 
 Operations of an open transaction go first, because other transactions wait for its keys. Its reads that wait
 for a reservation cause no load and do not count.
 
-Invariants: no other operation overtakes an earlier one, and while any operation waits, one is in flight.
+Invariants: no other operation overtakes an earlier one of its lane, and while any operation waits, one is in
+flight.
 """
 
 from __future__ import annotations
@@ -31,6 +35,8 @@ LIMIT_MAX: Final = 1_024
 """This allows batches of a few hundred per node. Larger ones save little and risk timeouts."""
 LIMIT_INITIAL: Final = 256
 LIMIT_MIN: Final = 64
+IN_FLIGHT_MAX: Final = 4 * LIMIT_MAX
+"""The bound on all lanes together, while their shares let them exceed the limit."""
 SLOW_SHARE: Final = 1 / 8
 """A response is slow if it takes more than this share of the timeout. A first attempt gets a third."""
 BACKING_OFF_MAX: Final = 4_096
@@ -40,10 +46,20 @@ RECLAIM_S: Final = 1.0
 NO_DEADLINE: Final = math.inf
 
 
+class _Lane:
+    """The number of one lane's operations in flight, and its waiting permits."""
+
+    def __init__(self, key: object) -> None:
+        self.key = key
+        self.in_flight = 0
+        self.queue: deque[Permit] = deque()
+
+
 class Permit:
     """The admission of one operation or batch.
 
     `deadline` is monotonic and includes the wait. If it is infinite, the default timeout starts at admission.
+    All `calls` have the same kind. A batch that spans several groups has a lane for that set of groups.
     """
 
     __slots__ = (
@@ -54,11 +70,17 @@ class Permit:
         "is_admitted",
         "is_backing_off",
         "is_done",
+        "kind",
+        "lane",
         "size",
     )
 
     def __init__(self, calls: Sequence[Call], deadline: float) -> None:
         self.calls = calls
+        self.kind: int = calls[0].kind
+        self.lane: object = calls[0].group
+        if len(calls) > 1 and len(groups := frozenset([call.group for call in calls])) > 1:
+            self.lane = groups
         self.size = 0
         """The number of its operations that count against the limit."""
         self.deadline = deadline
@@ -68,7 +90,7 @@ class Permit:
                 self.size += 1
         self.is_admitted = False
         self.concurrency = LIMIT_MAX
-        """The number of the client's admitted permits just after the admission of this one."""
+        """The number of admitted permits of this kind just after the admission of this one."""
         self.is_backing_off = False
         self.is_done = False
         self.future: Any = None
@@ -82,7 +104,7 @@ class Permit:
 
 
 class AdaptiveLimit:
-    """The limit and the queue of one client. `timeout` is its default in seconds. Not thread-safe."""
+    """The limit and the queues of one kind. `timeout` is the default in seconds. Not thread-safe."""
 
     def __init__(self, timeout: float) -> None:
         self.limit = LIMIT_INITIAL
@@ -93,39 +115,60 @@ class AdaptiveLimit:
         self._slow_s = max(STALLED_S_MIN, timeout * SLOW_SHARE)
         self._permits: dict[Permit, None] = {}
         """The admitted permits, including those that are backing off."""
-        self._waiting: deque[Permit] = deque()
+        self._lanes: dict[object, _Lane] = {}
+        """The lanes that have operations in flight or waiting."""
+        self._turns: deque[_Lane] = deque()
+        """The lanes that have waiting permits, in the order of their turns."""
         self._lowered_at = -math.inf
 
     @property
-    def waiting(self) -> int:
-        """The number of queued permits, including those whose callers have left."""
-        return len(self._waiting)
+    def has_waiters(self) -> bool:
+        """True if any permit is queued, even if its caller has left."""
+        return len(self._turns) > 0
 
     def try_admit(self, permit: Permit, now: float) -> bool:
         """Admit a permit if it fits and no other one waits. Return False if it has to `enter`."""
         self._reclaim(now)
-        if self._waiting or not self._has_room(permit):
+        if self._turns or not self._has_room(permit):
             return False
-        self._admit(permit, now)
+        self._admit(permit, self._lane_of(permit), now)
         return True
 
     def enter(self, permit: Permit, now: float) -> bool:
         """Queue a permit. Return False if the queue is too long for `admit` to reach it now."""
         self._reclaim(now)
-        if permit.calls and permit.calls[0].continues_txn:
-            self._waiting.appendleft(permit)
+        lane = self._lane_of(permit)
+        if not lane.queue:
+            self._turns.append(lane)
+        if permit.calls[0].continues_txn:
+            lane.queue.appendleft(permit)
             return True
-        self._waiting.append(permit)
-        return len(self._waiting) <= LIMIT_MAX
+        lane.queue.append(permit)
+        return len(lane.queue) <= LIMIT_MAX
 
     def admit(self, now: float) -> list[Permit]:
         """Admit and return the permits that fit now. Call this after each change."""
         admitted = []
-        while self._waiting and (self._waiting[0].is_done or self._has_room(self._waiting[0])):
-            permit = self._waiting.popleft()
-            if not permit.is_done:
-                self._admit(permit, now)
-                admitted.append(permit)
+        skipped = 0
+        while skipped < len(self._turns):
+            lane = self._turns[0]
+            if lane.queue:
+                permit = lane.queue[0]
+                if permit.is_done or self._has_room(permit) or self._is_within_share(permit, lane):
+                    lane.queue.popleft()
+                    skipped = 0
+                    if not permit.is_done:
+                        self._admit(permit, lane, now)
+                        admitted.append(permit)
+                elif len(self._lanes) > self.limit:  # No lane has a share.
+                    break
+                else:
+                    skipped += 1
+            if lane.queue:
+                self._turns.rotate(-1)
+            else:
+                self._turns.popleft()
+                self._maybe_forget(lane)
         return admitted
 
     def leave(self, permit: Permit) -> None:
@@ -137,6 +180,7 @@ class AdaptiveLimit:
                 self.backing_off -= permit.size
             else:
                 self.in_flight -= permit.size
+                self._leave_lane(permit)
 
     def release_during_backoff(self, permit: Permit) -> None:
         """Stop counting a permit whose operation is being retried after an error other than overload."""
@@ -149,6 +193,7 @@ class AdaptiveLimit:
             permit.is_backing_off = True
             self.in_flight = self.in_flight - size
             self.backing_off = self.backing_off + size
+            self._leave_lane(permit)
 
     def on_success(self, sent: float, now: float) -> None:
         """Record a success of an attempt sent at `sent`.
@@ -167,13 +212,30 @@ class AdaptiveLimit:
             self.limit = max(LIMIT_MIN, self.limit // 2)
             self._lowered_at = now
 
-    def _admit(self, permit: Permit, now: float) -> None:
+    def _lane_of(self, permit: Permit) -> _Lane:
+        lane = self._lanes.get(permit.lane)
+        if lane is None:
+            lane = _Lane(permit.lane)
+            self._lanes[permit.lane] = lane
+        return lane
+
+    def _maybe_forget(self, lane: _Lane) -> None:
+        if not lane.in_flight and not lane.queue:
+            self._lanes.pop(lane.key, None)
+
+    def _leave_lane(self, permit: Permit) -> None:
+        lane = self._lane_of(permit)
+        lane.in_flight -= permit.size
+        self._maybe_forget(lane)
+
+    def _admit(self, permit: Permit, lane: _Lane, now: float) -> None:
         if permit.deadline == NO_DEADLINE:
             permit.set_deadline(now + self._timeout)
         self._permits[permit] = None
         permit.concurrency = len(self._permits)
         permit.is_admitted = True
         self.in_flight += permit.size
+        lane.in_flight += permit.size
 
     def _reclaim(self, now: float) -> None:
         """Release the permits that have leaked, because a signal handler raised before their release."""
@@ -185,3 +247,9 @@ class AdaptiveLimit:
 
     def _has_room(self, permit: Permit) -> bool:
         return not self.in_flight or not permit.size or self.in_flight + permit.size <= self.limit
+
+    def _is_within_share(self, permit: Permit, lane: _Lane) -> bool:
+        share = self.limit // max(1, len(self._lanes))
+        if not share or self.in_flight + permit.size > IN_FLIGHT_MAX:
+            return False
+        return not lane.in_flight or lane.in_flight + permit.size <= share

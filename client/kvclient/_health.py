@@ -8,6 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Sequence
 from typing import Final
@@ -37,6 +38,7 @@ class NodeHealth:
         "is_usable",
         "latency_s",
         "probe_at",
+        "responded_at",
         "unreachable_error",
         "unreachable_since",
         "unreachable_until",
@@ -54,6 +56,8 @@ class NodeHealth:
         self.unreachable_since = 0.0
         self.unreachable_error: KvError | None = None
         self.has_responded = False
+        self.responded_at = -math.inf
+        """The time of the latest successful operation."""
 
     @property
     def unreachable_because(self) -> str:
@@ -70,8 +74,9 @@ class NodeHealth:
         )
         self.unreachable_until = now + UNREACHABLE_S
 
-    def on_response(self) -> None:
+    def on_response(self, now: float) -> None:
         """Record a successful operation."""
+        self.responded_at = now
         self.is_usable = True
         self.failures = 0
         self.unreachable_until = 0.0
@@ -158,6 +163,10 @@ class Health:
         return min(usable, key=lambda node: self.of(node).latency_s)
 
     def next_to_probe(self, nodes: Sequence[str], avoid: str | None = None) -> str:
-        """Return the node that is due for a probe first. Return `avoid` only if there is no other."""
+        """Return the node that is due for a probe first, but prefer those that accept connections.
+
+        Return `avoid` only if there is no other.
+        """
         others = [node for node in nodes if node != avoid]
+        others = [node for node in others if not self.of(node).unreachable_until] or others
         return min(others, key=lambda node: self.of(node).probe_at) if others else nodes[0]

@@ -14,6 +14,7 @@ from datetime import timedelta
 from typing import Any, NamedTuple, TypeGuard
 
 from kvapi.v1 import cluster_pb2, kv_pb2
+from kvclient._lanes import NO_GROUP, OPEN_TRANSACTION, kind_of
 from kvclient.errors import InvalidArgument, KvError
 from kvclient.types import Consistency, ConsistencyLike, Duration, StrOrBytes
 from kvcommon.hashing import anchor_key
@@ -84,9 +85,12 @@ class Call:
         "continues_txn",
         "deadline",
         "executes_once",
+        "group",
         "in_doubt",
+        "is_blocked",
         "is_repeatable",
         "key",
+        "kind",
         "last_error",
         "method",
         "no_leader",
@@ -126,6 +130,12 @@ class Call:
         """True if the executor gives the request an id, so that it takes effect at most once."""
         self.is_repeatable = self.executes_once or not method.is_write
         """True if a retry is safe even after an attempt with an unknown outcome."""
+        acks = request.acks if method.is_write and consistency is _EVENTUAL else 0
+        self.kind = kind_of(consistency or 0, method.is_write, method.batched != "", acks)
+        self.group = NO_GROUP
+        """The nodes of the operation's shard. Together with `kind`, they select its lane (see `_lanes`)."""
+        self.is_blocked = False
+        """True if a node has reported that the operation must wait for a lock or for a lagging replica."""
         self.continues_txn = False
         """True if the operation belongs to an open transaction, for which others may be waiting."""
         self.skips_queue = False
@@ -161,6 +171,16 @@ class Call:
         """The response message or the final `KvError`, once the operation has completed."""
 
 
+def unite_kinds(calls: Sequence[Call]) -> int:
+    """Give the calls of an explicit batch one kind, because their caller waits for all. Return that kind."""
+    kind = 0
+    for call in calls:
+        kind |= call.kind
+    for call in calls:
+        call.kind = kind
+    return kind
+
+
 def get_call(key: StrOrBytes, consistency: Consistency, max_staleness: Duration | None) -> Call:
     raw = key_bytes(key)
     request = kv_pb2.GetRequest(key=raw, consistency=int(consistency))  # type: ignore[arg-type]
@@ -174,6 +194,7 @@ def reserved_get_call(key: bytes, turn: kv_pb2.Turn) -> Call:
     request = kv_pb2.GetRequest(key=key, consistency=int(_STRONG), turn=turn)  # type: ignore[arg-type]
     call = Call(GET_RESERVED if turn.wait or turn.over else GET, request, key, _STRONG, len(key) + 96)
     call.continues_txn = call.method is GET_RESERVED
+    call.kind = OPEN_TRANSACTION
     return call
 
 
@@ -323,6 +344,8 @@ def txn_call(
         anchor=anchor_key(request),
     )
     call.continues_txn = bool(turn)
+    if turn:
+        call.kind = OPEN_TRANSACTION
     return call
 
 

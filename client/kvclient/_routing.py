@@ -18,6 +18,7 @@ from typing import Final
 
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
 from kvclient._health import Health
+from kvclient._lanes import NO_GROUP, Group
 from kvclient._requests import Call
 from kvclient.errors import KvError
 from kvcommon.hashing import KEY_HASH, shard_of
@@ -55,7 +56,17 @@ def reason_of(error: KvError) -> str:
 class ShardMap:
     """A cluster map in which node names are resolved to addresses."""
 
-    __slots__ = ("address_of", "directories", "down", "epoch", "leaders", "nodes", "replicas", "terms")
+    __slots__ = (
+        "address_of",
+        "directories",
+        "down",
+        "epoch",
+        "groups",
+        "leaders",
+        "nodes",
+        "replicas",
+        "terms",
+    )
 
     def __init__(self, topology: cluster_pb2.TopologyResponse) -> None:
         self.epoch = topology.epoch
@@ -80,6 +91,8 @@ class ShardMap:
             or self.nodes
             for placement in known
         ]
+        self.groups = [NO_GROUP] * len(known)
+        """The cache of `Router.group_for`."""
 
     @property
     def shards(self) -> int:
@@ -98,6 +111,7 @@ class Router:
         self.endpoints = tuple(endpoints)
         self.health = Health(rng)
         self.map: ShardMap | None = None
+        self._groups: dict[tuple[str | None, frozenset[str]], Group] = {}
         self._foreign: frozenset[str] = frozenset()
         """The advertised addresses at which another cluster has responded."""
 
@@ -188,6 +202,21 @@ class Router:
             return None
         return shard_of(call.anchor, shard_map.shards)
 
+    def group_for(self, call: Call) -> Group:
+        """Return the leader and the replicas of the shard of `call`, or `NO_GROUP` if it is unknown."""
+        shard_map = self.map
+        anchor = call.anchor
+        if shard_map is None or anchor is None or not shard_map.leaders:
+            return NO_GROUP
+        shard = shard_of(anchor, len(shard_map.leaders))
+        leader = shard_map.leaders[shard]
+        group = shard_map.groups[shard]
+        if group is NO_GROUP or group.leader != leader:
+            replicas = frozenset(shard_map.replicas[shard])
+            group = self._groups.setdefault((leader, replicas), Group(leader, replicas))
+            shard_map.groups[shard] = group
+        return group
+
     def accept_source(self, node: str, topology: cluster_pb2.TopologyResponse) -> bool:
         """Return False if `node` is not a seed and has returned another cluster's map, and remember that."""
         shard_map = self.map
@@ -248,7 +277,7 @@ class Router:
         reason = reason_of(error)
         if reason == "DEADLINE_EXCEEDED" and waited_s < STALLED_S_MIN:
             return False
-        if reason in UNHEALTHY_REASONS:
+        if self._is_node_failure(node, error, now - waited_s):
             self.health.on_failure(node, now)
         if reason == CONNECT_FAILED:
             self.health.of(node).on_unreachable(now, error)
@@ -261,3 +290,13 @@ class Router:
             elif shard_map.leaders[shard] == node:
                 shard_map.leaders[shard] = None
         return reason in REFRESH_REASONS
+
+    def _is_node_failure(self, node: str, error: KvError, sent: float) -> bool:
+        """Return True if unrelated operations should avoid the node too. `sent` is when the attempt began."""
+        reason = reason_of(error)
+        if reason in ("DEADLINE_EXCEEDED", "UNAVAILABLE") and "shard" in error.metadata:
+            return False  # The node has responded, and lacks a majority, a lock or a write in one shard.
+        if reason == "DEADLINE_EXCEEDED":
+            # A response just after `sent` may have been the last one before the node stalled.
+            return self.health.of(node).responded_at < sent + STALLED_S_MIN
+        return reason in UNHEALTHY_REASONS

@@ -36,6 +36,8 @@ CONNECTION_LOST = "CONNECTION_LOST"
 """The reason for an RPC whose connection broke while it was in flight."""
 REQUEST_TOO_LARGE = "REQUEST_TOO_LARGE"
 """The reason for an RPC that a proxy has rejected with the HTTP status 413, before a node had all of it."""
+WOULD_BLOCK = "WOULD_BLOCK"
+"""The reason for an operation of a nonblocking RPC that would have had to wait. The SDK sends it again."""
 PING_TIMEOUT = re.compile(r"ping timeout|keepalive watchdog timeout")
 """gRPC's messages for a connection that the keepalive has closed."""
 REFUSAL_S_MAX = 0.9
@@ -71,6 +73,7 @@ _BY_REASON: dict[str, type[KvError]] = {
     "NOT_A_MEMBER": errors.Unavailable,
     "UNSUPPORTED": errors.Unsupported,
     REQUEST_TOO_LARGE: errors.InvalidArgument,
+    WOULD_BLOCK: KvError,
     "CHANGE_REFUSED": KvError,
     "KEYSPACE_ERROR": KvError,
     "STALE_DATA_DIR": errors.WrongCluster,
@@ -179,6 +182,15 @@ def never_connected(message: str, node: str) -> bool:
         return found.group(1) == node.rpartition(":")[2]
     # Older and newer versions of grpcio report a failed name resolution in these two ways.
     return message.startswith((f"DNS resolution failed for {node}", f"errors resolving {node}:"))
+
+
+def expired_unsent(caught: Any) -> bool:
+    """Return True if kvwire reports that an RPC's deadline passed before it had a stream. grpcio cannot tell.
+
+    kvwire puts this prefix only before a status that it has made itself, so no peer can imitate it.
+    """
+    describe = getattr(caught, "debug_error_string", None)
+    return describe is not None and (describe() or "").startswith("not sent: DEADLINE_EXCEEDED")
 
 
 def failure_of_operation(error: kv_pb2.OperationError) -> Failure:

@@ -158,6 +158,7 @@ class KvService:
             deadline,
             user,
             method.is_renewal,
+            call.headers.is_nonblocking and _may_be_nonblocking(request),
         )
         served = _Request(self, call, request, context, admitted)
         call.on_cancel = served.cancel
@@ -260,6 +261,11 @@ def _token_of(request: KvRequest) -> bytes:
     if isinstance(request, (PutRequest, GetRequest, DeleteRequest, IncrementRequest, RangeRequest)):
         return request.session
     return request.session if isinstance(request, (TxnRequest, DeletePrefixRequest)) else b""
+
+
+def _may_be_nonblocking(request: KvRequest) -> bool:
+    """Return False for a request of several steps, which may have had an effect before it must wait."""
+    return isinstance(request, (BatchRequest, PutRequest, GetRequest, DeleteRequest, IncrementRequest))
 
 
 def _is_long_poll(request: KvRequest) -> bool:

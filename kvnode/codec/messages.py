@@ -4345,7 +4345,7 @@ class TxnResponse(protobuf.Message):
 class RelayCall(protobuf.Message):
     """The message `kvapi.v1.RelayCall`."""
 
-    __slots__ = ("hops", "id", "method", "request", "timeout_us", "traceparent", "tracestate")
+    __slots__ = ("hops", "id", "method", "nonblocking", "request", "timeout_us", "traceparent", "tracestate")
 
     def __init__(
         self,
@@ -4357,6 +4357,7 @@ class RelayCall(protobuf.Message):
         hops: int = 0,
         traceparent: str = "",
         tracestate: str = "",
+        nonblocking: bool = False,
     ) -> None:
         self.id = id
         self.method = method
@@ -4365,6 +4366,7 @@ class RelayCall(protobuf.Message):
         self.hops = hops
         self.traceparent = traceparent
         self.tracestate = tracestate
+        self.nonblocking = nonblocking
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -4382,6 +4384,8 @@ class RelayCall(protobuf.Message):
             protobuf.write_text(out, 6, self.traceparent)
         if self.tracestate:
             protobuf.write_text(out, 7, self.tracestate)
+        if self.nonblocking:
+            protobuf.write_boolean(out, 8, self.nonblocking)
         return out.getvalue()
 
     @staticmethod
@@ -4413,6 +4417,8 @@ class RelayCall(protobuf.Message):
                 decoded.traceparent = reader.text()
             elif tag == 58:
                 decoded.tracestate = reader.text()
+            elif tag == 64:
+                decoded.nonblocking = reader.boolean()
             else:
                 raise UnusualEncoding
         reader.leave(end)

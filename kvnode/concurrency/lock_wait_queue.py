@@ -162,7 +162,9 @@ class LockWaitQueue:
             now = self._loop.time()
             if now >= deadline:
                 raise DeadlineExpired(
-                    self._timeout_message(replica, shard_queue.conflicts(wanted, me)) + "; nothing was stored"
+                    self._timeout_message(replica, shard_queue.conflicts(wanted, me))
+                    + "; nothing was stored",
+                    shard=replica.shard,
                 )
             _check_leader(replica)
             if me is not None and now >= wound_at:
@@ -220,7 +222,7 @@ class LockWaitQueue:
         self._activity.on_lock_wait(keys, context.known_user)
         while blocking:
             if self._loop.time() >= context.deadline:
-                raise DeadlineExpired(self._timeout_message(replica, blocking))
+                raise DeadlineExpired(self._timeout_message(replica, blocking), shard=replica.shard)
             await self._until_release(replica, context)
             while blocking[-1] in replica.machine.transactions.locks and self._loop.time() < context.deadline:
                 await self._until_release(replica, context)

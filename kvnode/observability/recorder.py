@@ -33,7 +33,7 @@ PENDING_MAX: Final = 10_000
 WINDOW: Final = 2_000
 """The number of requests in a series after which its slow threshold is recomputed."""
 EXPECTED: Final = frozenset(
-    {"OK", "INVALID_ARGUMENT", "COMPARE_FAILED", "LEASE_ENDED", "KEYSPACE_ERROR", "CANCELLED"}
+    {"OK", "INVALID_ARGUMENT", "COMPARE_FAILED", "LEASE_ENDED", "KEYSPACE_ERROR", "CANCELLED", "WOULD_BLOCK"}
 )
 """The outcomes that are not failures of the store, and so do not trigger tail sampling."""
 LONG_POLL: Final = "etcd_wait"

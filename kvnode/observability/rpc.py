@@ -25,18 +25,20 @@ from kvnode.observability.stages import Timeline, server_timing
 from kvnode.observability.tracing import Tracing
 
 TIMING: Final = "x-kvnode-timing"
+NONBLOCKING: Final = "x-kvnode-nonblocking"
 
 Metadata = Iterable[tuple[str, str | bytes]]
 Trailers = tuple[tuple[str, str], ...]
 
 
 class Headers:
-    """The metadata of a call that concerns tracing and timing."""
+    """The metadata of a call that concerns tracing, timing and waiting."""
 
     def __init__(self, traceparent: str = "", tracestate: str = "", wants_timing: bool = False) -> None:
         self.traceparent = traceparent
         self.tracestate = tracestate
         self.wants_timing = wants_timing
+        self.is_nonblocking = False
 
     def remote_span(self) -> SpanContext | None:
         """Return the caller's span context, or None if it sent no valid one."""
@@ -53,6 +55,8 @@ def headers_of(metadata: Metadata | None) -> Headers:
             headers.tracestate = value
         elif key == TIMING:
             headers.wants_timing = value in ("1", b"1")
+        elif key == NONBLOCKING:
+            headers.is_nonblocking = value in ("1", b"1")
     return headers
 
 

@@ -115,6 +115,7 @@ class Relay:
         callback: OnOutcome,
         span: SpanContext | None = None,
         hops: int = 0,
+        is_nonblocking: bool = False,
     ) -> PeerCall:
         """Add a call to the next message for a peer.
 
@@ -126,6 +127,7 @@ class Relay:
             callback: Receives the outcome.
             span: The parent of the peer's span.
             hops: The number of times that a `KV` request has been forwarded, including this time.
+            is_nonblocking: Whether a `KV` request fails with `WouldBlock` instead of waiting.
         """
         is_control = method in CONTROL_METHODS
         lane = self._lanes.get((to, is_control))
@@ -135,7 +137,7 @@ class Relay:
             lane = _Lane(self, to, is_control)
             self._lanes[to, is_control] = lane
             self._open[lane] = None
-        message = RelayCall(method=method, request=request, hops=hops)
+        message = RelayCall(method=method, request=request, hops=hops, nonblocking=is_nonblocking)
         if span is not None:
             message.traceparent = traceparent_of(span)
             message.tracestate = span.state

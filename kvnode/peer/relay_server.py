@@ -25,6 +25,7 @@ class RelayedCall(Call):
 
     def __init__(self, session: RelaySession, message: RelayCall, access_epoch: int, now: Seconds) -> None:
         headers = Headers(message.traceparent, message.tracestate)
+        headers.is_nonblocking = message.nonblocking
         super().__init__(headers, session.peer, now + message.timeout_us / 1e6, message.hops)
         self.sender = session.sender
         self._session = session

@@ -168,6 +168,7 @@ class Forwarder:
             forwarded.finish,
             span or context.traced_by.parent_for_calls(),
             context.hops + 1,
+            context.is_nonblocking,
         )
         forwarded.call.shard = forwarded.shard
 

@@ -53,6 +53,8 @@ class ShardRead(Operation[R]):
             return
         has_room = services.work_queue.has_room  # A read whose own checks use up the room must still proceed.
         plan = services.planner.plan_read(self.read, self.context.may_forward)
+        if not isinstance(plan, (Serve, WaitForWriter)) and self._is_meant_to_be_local():
+            self.context.check_may_block("a replica that is recent enough")
         if isinstance(plan, Serve) and not has_room:
             self.defer(type(self).__name__)
         elif isinstance(plan, Serve):
@@ -71,9 +73,13 @@ class ShardRead(Operation[R]):
         else:
             self._wait_for_session(plan.replica)
 
+    def _is_meant_to_be_local(self) -> bool:
+        return self.read.consistency != STRONG and self.read.shard in self.services.local.replicas
+
     def wait_for_writer(self, plan: WaitForWriter) -> None:
         """Wait until the transactions that write the keys are resolved, and then plan again."""
         context = self.context
+        context.check_may_block("a transaction's lock")
         if context.traced_by is not context.timeline:  # The read is one of several, and has no stages itself.
             context.traced_by.enter(LOCK_WAIT)
         locks = self.services.locks

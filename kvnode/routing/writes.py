@@ -96,6 +96,7 @@ class StrongWrite(Operation[bytes]):
         elif isinstance(plan, WaitForLeader):
             self.wait_for_leader(plan)
         else:
+            self.context.check_may_block("a transaction's lock")
             locks = self.services.locks
             self._priority = self._priority or locks.new_priority()
             until_free = partial(locks.until_free, plan.replica, plan.wanted, self.context, self._priority)
@@ -370,6 +371,7 @@ class EventualWrite(Operation[bytes]):
         if isinstance(request, IncrementRequest):
             number_of(request.key, replica.machine.rows.version(request.key))  # This raises `NotANumber`.
         elif replica.machine.transactions.locks.writer(request.key) is not None and not self._has_waited:
+            self.context.check_may_block("a transaction's lock")
             self._has_waited = True
             self.wait(partial(locks.wait_briefly, replica, request.key, self.context))
             return

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvnode.errors import WouldBlock
 from kvnode.observability.stages import UNTIMED, Timeline
 from kvnode.types import Seconds
 
@@ -70,6 +71,7 @@ class RequestContext:
         caller_deadline: Seconds = 0.0,
         user: str = "",
         is_renewal: bool = False,
+        is_nonblocking: bool = False,
     ) -> None:
         self.deadline = deadline
         """The event loop time at which waits end.
@@ -90,6 +92,13 @@ class RequestContext:
         """Empty for an anonymous caller, and for a request that another node has forwarded."""
         self.is_renewal = is_renewal
         """True for a lease renewal, which has a limit per caller and no shared ones (invariant 21)."""
+        self.is_nonblocking = is_nonblocking
+        """True if unrelated operations of the client wait for this request, as in a batch."""
+
+    def check_may_block(self, awaited: str) -> None:
+        """Raise `WouldBlock` if the request is nonblocking. Call this only before it has had any effect."""
+        if self.is_nonblocking:
+            raise WouldBlock(f"the request must wait for {awaited}; send it without x-kvnode-nonblocking")
 
     def untimed(self) -> RequestContext:
         """Return the context for a concurrent part of the request, whose stages are not recorded."""
@@ -107,6 +116,7 @@ class RequestContext:
             self.caller_deadline,
             self.user,
             self.is_renewal,
+            self.is_nonblocking,
         )
 
     def with_deadline(self, deadline: Seconds) -> RequestContext:

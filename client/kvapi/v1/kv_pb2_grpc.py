@@ -19,6 +19,11 @@ class KVStub(object):
     DEADLINE_EXCEEDED               The deadline expired. A write may still be applied.
     UNAUTHENTICATED                 The client sent no valid credentials.
     PERMISSION_DENIED               The client's roles do not allow the request.
+
+    With the metadata `x-kvnode-nonblocking: 1`, a put, get, delete or increment does not wait for a
+    transaction's lock, or for a replica that lags behind its session or its staleness bound. It fails with
+    WOULD_BLOCK (FAILED_PRECONDITION) and has no effect. In a batch, this applies to each operation, so that
+    one of them cannot delay the results of the others.
     """
 
     def __init__(self, channel):
@@ -113,6 +118,11 @@ class KVServicer(object):
     DEADLINE_EXCEEDED               The deadline expired. A write may still be applied.
     UNAUTHENTICATED                 The client sent no valid credentials.
     PERMISSION_DENIED               The client's roles do not allow the request.
+
+    With the metadata `x-kvnode-nonblocking: 1`, a put, get, delete or increment does not wait for a
+    transaction's lock, or for a replica that lags behind its session or its staleness bound. It fails with
+    WOULD_BLOCK (FAILED_PRECONDITION) and has no effect. In a batch, this applies to each operation, so that
+    one of them cannot delay the results of the others.
     """
 
     def Put(self, request, context):
@@ -321,6 +331,11 @@ class KV(object):
     DEADLINE_EXCEEDED               The deadline expired. A write may still be applied.
     UNAUTHENTICATED                 The client sent no valid credentials.
     PERMISSION_DENIED               The client's roles do not allow the request.
+
+    With the metadata `x-kvnode-nonblocking: 1`, a put, get, delete or increment does not wait for a
+    transaction's lock, or for a replica that lags behind its session or its staleness bound. It fails with
+    WOULD_BLOCK (FAILED_PRECONDITION) and has no effect. In a batch, this applies to each operation, so that
+    one of them cannot delay the results of the others.
     """
 
     @staticmethod

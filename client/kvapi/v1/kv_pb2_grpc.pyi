@@ -50,6 +50,11 @@ class KVStub:
       DEADLINE_EXCEEDED               The deadline expired. A write may still be applied.
       UNAUTHENTICATED                 The client sent no valid credentials.
       PERMISSION_DENIED               The client's roles do not allow the request.
+
+    With the metadata `x-kvnode-nonblocking: 1`, a put, get, delete or increment does not wait for a
+    transaction's lock, or for a replica that lags behind its session or its staleness bound. It fails with
+    WOULD_BLOCK (FAILED_PRECONDITION) and has no effect. In a batch, this applies to each operation, so that
+    one of them cannot delay the results of the others.
     """
 
     @_typing.overload
@@ -123,6 +128,11 @@ class KVAsyncStub(KVStub):
       DEADLINE_EXCEEDED               The deadline expired. A write may still be applied.
       UNAUTHENTICATED                 The client sent no valid credentials.
       PERMISSION_DENIED               The client's roles do not allow the request.
+
+    With the metadata `x-kvnode-nonblocking: 1`, a put, get, delete or increment does not wait for a
+    transaction's lock, or for a replica that lags behind its session or its staleness bound. It fails with
+    WOULD_BLOCK (FAILED_PRECONDITION) and has no effect. In a batch, this applies to each operation, so that
+    one of them cannot delay the results of the others.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -192,6 +202,11 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
       DEADLINE_EXCEEDED               The deadline expired. A write may still be applied.
       UNAUTHENTICATED                 The client sent no valid credentials.
       PERMISSION_DENIED               The client's roles do not allow the request.
+
+    With the metadata `x-kvnode-nonblocking: 1`, a put, get, delete or increment does not wait for a
+    transaction's lock, or for a replica that lags behind its session or its staleness bound. It fails with
+    WOULD_BLOCK (FAILED_PRECONDITION) and has no effect. In a batch, this applies to each operation, so that
+    one of them cannot delay the results of the others.
     """
 
     @_abc_1.abstractmethod

@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class RelayCall(_message.Message):
-    __slots__ = ("id", "method", "request", "timeout_us", "hops", "traceparent", "tracestate")
+    __slots__ = ("id", "method", "request", "timeout_us", "hops", "traceparent", "tracestate", "nonblocking")
     ID_FIELD_NUMBER: _ClassVar[int]
     METHOD_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
@@ -16,6 +16,7 @@ class RelayCall(_message.Message):
     HOPS_FIELD_NUMBER: _ClassVar[int]
     TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
     TRACESTATE_FIELD_NUMBER: _ClassVar[int]
+    NONBLOCKING_FIELD_NUMBER: _ClassVar[int]
     id: int
     method: str
     request: bytes
@@ -23,7 +24,8 @@ class RelayCall(_message.Message):
     hops: int
     traceparent: str
     tracestate: str
-    def __init__(self, id: _Optional[int] = ..., method: _Optional[str] = ..., request: _Optional[bytes] = ..., timeout_us: _Optional[int] = ..., hops: _Optional[int] = ..., traceparent: _Optional[str] = ..., tracestate: _Optional[str] = ...) -> None: ...
+    nonblocking: bool
+    def __init__(self, id: _Optional[int] = ..., method: _Optional[str] = ..., request: _Optional[bytes] = ..., timeout_us: _Optional[int] = ..., hops: _Optional[int] = ..., traceparent: _Optional[str] = ..., tracestate: _Optional[str] = ..., nonblocking: bool = ...) -> None: ...
 
 class RelayRequest(_message.Message):
     __slots__ = ("message", "calls", "cancelled", "access_epoch", "sent_bytes")

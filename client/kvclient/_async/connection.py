@@ -22,6 +22,7 @@ from kvclient._backend import async_ as _backend
 from kvclient._backend.channels import ChannelClosed, Options
 from kvclient._batcher import DONE, Batcher, QueuedCall
 from kvclient._health import NodeHealth
+from kvclient._lanes import NONBLOCKING
 from kvclient._requests import BATCH, GET, Call, topology_call
 from kvclient._retry import BATCH_TOO_LARGE, LARGE_REQUEST_BYTES
 from kvclient._tracing import RpcSpans, ServerAttributes
@@ -32,16 +33,18 @@ from kvcommon.status import (
     PING_TIMEOUT,
     REQUEST_TOO_LARGE,
     error_from,
+    expired_unsent,
     failure_of_operation,
     failure_of_rpc_error,
     unknown,
 )
 
 NOT_SENT = "the timeout expired before the operation was sent"
+NOT_CONNECTED = "the timeout expired before a connection to the node could take the operation"
 
 
 class Connection:
-    """The channel to one node, and the queue of operations that wait for it."""
+    """The channel to one node, and the queues of operations that wait for it."""
 
     def __init__(
         self,
@@ -89,7 +92,7 @@ class Connection:
                     queued.future = _backend.Future(self._timers)
                     batches = self._batcher.offer([queued])
             if queued.future is None:
-                return await self._send_alone(call)
+                return await self._send_alone(call, queued.may_block)
             if batches:
                 self._send(batches)
             return await self.wait(queued)
@@ -160,7 +163,7 @@ class Connection:
         self._fail_closed(waiting)
         await self.channel.close()
 
-    async def _send_alone(self, call: Call) -> Any:
+    async def _send_alone(self, call: Call, may_block: bool = True) -> Any:
         """Send one operation in its own RPC."""
         started = time.monotonic()
         timeout = call.attempt_deadline - started
@@ -168,19 +171,23 @@ class Connection:
             raise QueueTimeout(NOT_SENT, key=call.key, node=self.address)
         span = None if call.span is None else call.span.start_call(started, self._server, {})
         method = getattr(self._stubs[call.method.service], call.method.name)
+        metadata = _tracing.metadata_of(span)
+        if not may_block:
+            metadata = NONBLOCKING + (metadata or ())
         try:
             self._sent_alone[call] = None
-            response = await _backend.invoke(method, call.request, timeout, _tracing.metadata_of(span))
+            response = await _backend.invoke(method, call.request, timeout, metadata)
         except (grpc.RpcError, ChannelClosed) as caught:
             self._detect_slow_link(caught, call.size_bytes)
             raise self._error_of(call, caught) from None
         finally:
             self._sent_alone.pop(call, None)
-        self._health.on_response()
+        now = time.monotonic()
+        self._health.on_response(now)
         if call.method is GET:
             self._batcher.on_value(len(response.value))
             if not call.strong:
-                self._health.on_latency(time.monotonic() - started)
+                self._health.on_latency(now - started)
         return response
 
     def _release(self, first: QueuedCall) -> None:
@@ -227,6 +234,8 @@ class Connection:
             self._on_done(batch, response, error, spans)
 
         metadata = spans.metadata if spans is not None else None
+        if not batch[0].may_block:
+            metadata = NONBLOCKING + (metadata or ())
         self._background.call(method, request, timeout, metadata, on_done)
 
     def _on_done(
@@ -238,7 +247,7 @@ class Connection:
             self._set_errors(batch, error)
         self._release(batch[0])
         if error is None:
-            self._health.on_response()
+            self._health.on_response(completed_at)
             self._distribute(batch, response)
         if spans is not None:
             errors = [queued.error for queued in batch]
@@ -314,6 +323,8 @@ class Connection:
         """Translate the failure of an RPC into the error of one of its operations."""
         is_write = call.method.is_write
         if isinstance(caught, grpc.RpcError):
+            if expired_unsent(caught):
+                return QueueTimeout(NOT_CONNECTED, key=call.key, node=self.address)
             failure = failure_of_rpc_error(caught, self.address, self.channel)
             return error_from(failure, is_write=is_write, key=call.key, node=self.address)
         if isinstance(caught, ChannelClosed):

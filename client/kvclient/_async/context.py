@@ -23,7 +23,7 @@ from kvclient._async.watch_streams import WatchStreams
 from kvclient._backend import async_ as _backend
 from kvclient._backend.channels import process_lock
 from kvclient._metrics import DurationMetric
-from kvclient._requests import Call, timeout_seconds
+from kvclient._requests import Call, timeout_seconds, unite_kinds
 from kvclient._routing import Router
 from kvclient._tracing import Tracing
 from kvclient.errors import KvError
@@ -120,8 +120,9 @@ class ClientContext:
         """Execute operations in chunks that fit the concurrency limit. Return each response or error."""
         until = self.until(timeout)
         results: list[Any | KvError] = []
+        kind = unite_kinds(calls)
         while len(results) < len(calls):
-            chunk = calls[len(results) : len(results) + self.executor.limiter.size_max]
+            chunk = calls[len(results) : len(results) + self.executor.limiter.size_max(kind)]
             results += await self.executor.execute_batch(chunk, until)
         return results
 

@@ -242,21 +242,21 @@ class Deferred:
     their admission, which starts their timeouts, is deferred to the next iteration.
     """
 
-    __slots__ = ("_callback", "_is_due")
+    __slots__ = ("_callback", "is_due")
 
     def __init__(self, callback: Callable[[], None]) -> None:
         self._callback = callback
-        self._is_due = False
+        self.is_due = False
 
     async def run(self) -> None:
         """Schedule the callback and wait until it has run."""
-        if not self._is_due:
-            self._is_due = True
+        if not self.is_due:
+            self.is_due = True
             asyncio.get_running_loop().call_soon(self._end)
         await asyncio.sleep(0)
 
     def _end(self) -> None:
-        self._is_due = False
+        self.is_due = False
         self._callback()
 
 

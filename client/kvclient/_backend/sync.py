@@ -184,6 +184,7 @@ class Deferred:
     """Runs a callback at once, because threads have no loop iteration to wait for."""
 
     __slots__ = ("_callback",)
+    is_due = False
 
     def __init__(self, callback: Callable[[], None]) -> None:
         self._callback = callback

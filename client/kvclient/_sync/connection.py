@@ -23,6 +23,7 @@ from kvclient._backend import sync as _backend
 from kvclient._backend.channels import ChannelClosed, Options
 from kvclient._batcher import DONE, Batcher, QueuedCall
 from kvclient._health import NodeHealth
+from kvclient._lanes import NONBLOCKING
 from kvclient._requests import BATCH, GET, Call, topology_call
 from kvclient._retry import BATCH_TOO_LARGE, LARGE_REQUEST_BYTES
 from kvclient._tracing import RpcSpans, ServerAttributes
@@ -33,16 +34,18 @@ from kvcommon.status import (
     PING_TIMEOUT,
     REQUEST_TOO_LARGE,
     error_from,
+    expired_unsent,
     failure_of_operation,
     failure_of_rpc_error,
     unknown,
 )
 
 NOT_SENT = "the timeout expired before the operation was sent"
+NOT_CONNECTED = "the timeout expired before a connection to the node could take the operation"
 
 
 class Connection:
-    """The channel to one node, and the queue of operations that wait for it."""
+    """The channel to one node, and the queues of operations that wait for it."""
 
     def __init__(
         self,
@@ -90,7 +93,7 @@ class Connection:
                     queued.future = _backend.Future(self._timers)
                     batches = self._batcher.offer([queued])
             if queued.future is None:
-                return self._send_alone(call)
+                return self._send_alone(call, queued.may_block)
             if batches:
                 self._send(batches)
             return self.wait(queued)
@@ -161,7 +164,7 @@ class Connection:
         self._fail_closed(waiting)
         self.channel.close()
 
-    def _send_alone(self, call: Call) -> Any:
+    def _send_alone(self, call: Call, may_block: bool = True) -> Any:
         """Send one operation in its own RPC."""
         started = time.monotonic()
         timeout = call.attempt_deadline - started
@@ -169,19 +172,23 @@ class Connection:
             raise QueueTimeout(NOT_SENT, key=call.key, node=self.address)
         span = None if call.span is None else call.span.start_call(started, self._server, {})
         method = getattr(self._stubs[call.method.service], call.method.name)
+        metadata = _tracing.metadata_of(span)
+        if not may_block:
+            metadata = NONBLOCKING + (metadata or ())
         try:
             self._sent_alone[call] = None
-            response = _backend.invoke(method, call.request, timeout, _tracing.metadata_of(span))
+            response = _backend.invoke(method, call.request, timeout, metadata)
         except (grpc.RpcError, ChannelClosed) as caught:
             self._detect_slow_link(caught, call.size_bytes)
             raise self._error_of(call, caught) from None
         finally:
             self._sent_alone.pop(call, None)
-        self._health.on_response()
+        now = time.monotonic()
+        self._health.on_response(now)
         if call.method is GET:
             self._batcher.on_value(len(response.value))
             if not call.strong:
-                self._health.on_latency(time.monotonic() - started)
+                self._health.on_latency(now - started)
         return response
 
     def _release(self, first: QueuedCall) -> None:
@@ -228,6 +235,8 @@ class Connection:
             self._on_done(batch, response, error, spans)
 
         metadata = spans.metadata if spans is not None else None
+        if not batch[0].may_block:
+            metadata = NONBLOCKING + (metadata or ())
         self._background.call(method, request, timeout, metadata, on_done)
 
     def _on_done(
@@ -239,7 +248,7 @@ class Connection:
             self._set_errors(batch, error)
         self._release(batch[0])
         if error is None:
-            self._health.on_response()
+            self._health.on_response(completed_at)
             self._distribute(batch, response)
         if spans is not None:
             errors = [queued.error for queued in batch]
@@ -315,6 +324,8 @@ class Connection:
         """Translate the failure of an RPC into the error of one of its operations."""
         is_write = call.method.is_write
         if isinstance(caught, grpc.RpcError):
+            if expired_unsent(caught):
+                return QueueTimeout(NOT_CONNECTED, key=call.key, node=self.address)
             failure = failure_of_rpc_error(caught, self.address, self.channel)
             return error_from(failure, is_write=is_write, key=call.key, node=self.address)
         if isinstance(caught, ChannelClosed):

@@ -22,10 +22,11 @@ from kvclient import _retry
 from kvclient._backend import sync as _backend
 from kvclient._batcher import QueuedCall
 from kvclient._concurrency_limit import Permit
+from kvclient._lanes import NO_GROUP
 from kvclient._lease_requests import LEASES
 from kvclient._metrics import DurationMetric
 from kvclient._request_ids import RequestIds
-from kvclient._requests import GET, LOCATE, OPERATION, RANGE, TXN, TXN_READ_ONLY, Call
+from kvclient._requests import GET, LOCATE, OPERATION, RANGE, TXN, TXN_READ_ONLY, Call, unite_kinds
 from kvclient._routing import Router
 from kvclient._statistics import Counters
 from kvclient._sync.connection import Connection
@@ -35,7 +36,7 @@ from kvclient._sync.topology import TopologyFetcher
 from kvclient._tracing import Tracing
 from kvclient.errors import ClientClosed, KvError, RequestIdExpired, Unavailable
 from kvclient.uri import ClusterUri
-from kvcommon.status import CONNECT_FAILED
+from kvcommon.status import CONNECT_FAILED, WOULD_BLOCK
 
 LAST_ATTEMPT_S = 0.1
 """A write is retried only if this much time is left, or as much as its previous attempt took."""
@@ -66,6 +67,7 @@ class Executor:
     def execute(self, call: Call, until: float) -> Any:
         """Execute one operation and return its response message."""
         call.span = self._tracing.start(call)
+        call.group = self._router.group_for(call)
         calls = (call,)
         permit = Permit(calls, until)
         try:
@@ -104,10 +106,12 @@ class Executor:
         span = self._tracing.start_many(calls, started)
         for call in calls:
             call.span = span
+            call.group = self._router.group_for(call)
+        unite_kinds(calls)
         permit = Permit(calls, until)
         try:
             self.limiter.acquire(permit)
-            self._run_attempts(calls, self.pool, None, is_batch=True)
+            self._run_attempts(calls, self.pool, permit, is_batch=True)
         except BaseException as error:
             self._on_raised(calls, error)
             self._durations.record_batch(calls, started, error)
@@ -178,9 +182,12 @@ class Executor:
             avoid = call.node if previous is not None and _retry.avoids_node(previous) else None
             call.attempts = attempt
             call.node = self._router.node_for(call, now, avoid)
+            if attempt > 1 or call.queued_s or call.group is NO_GROUP:  # The map may have changed.
+                call.group = self._router.group_for(call)
             self.topology.probe_due(now)
+            # An attempt that has ended with WOULD_BLOCK has not used its share.
             share = _retry.attempt_share(
-                attempt, is_repeatable=call.is_repeatable, size_bytes=call.size_bytes
+                attempt - call.is_blocked, is_repeatable=call.is_repeatable, size_bytes=call.size_bytes
             )
             call.attempt_deadline = now + (call.deadline - now) * share
 
@@ -223,9 +230,9 @@ class Executor:
         return backoffs
 
     def _on_response(self, call: Call, response: Any, started: float, pool: ConnectionPool) -> None:
-        # The latency of an open transaction reflects contention for its keys, not the load of the node.
-        if not call.continues_txn:
-            self.limiter.on_success(started)
+        # The latency of an open transaction or a blocked call reflects contention, not the load of the node.
+        if not (call.continues_txn or call.is_blocked):
+            self.limiter.on_success(call.kind, started)
         method = call.method
         if method is TXN or method is TXN_READ_ONLY:
             for served in response.served:
@@ -248,6 +255,12 @@ class Executor:
         self, call: Call, error: KvError, started: float, permit: Permit | None, pool: ConnectionPool
     ) -> float | None:
         """Handle a failed attempt. Return the backoff in seconds, or set the final error and return None."""
+        if error.reason == WOULD_BLOCK and not call.is_blocked:
+            call.is_blocked = True
+            call.last_error = None  # The next attempt must not avoid this node.
+            if permit is not None:
+                self.limiter.release_during_backoff(permit)
+            return 0.0
         now = time.monotonic()
         elapsed = now - started
         error.attempts = call.attempts
@@ -256,9 +269,9 @@ class Executor:
             self.topology.refresh_soon()
         if self._router.wants_other_backend(call.node, error, elapsed):
             pool.replace(call.node)
-        if not call.continues_txn:
+        if not (call.continues_txn or call.is_blocked):
             if _retry.is_overload(error, elapsed):
-                self.limiter.on_overload(started, now)
+                self.limiter.on_overload(call.kind, started, now)
             elif permit is not None:
                 self.limiter.release_during_backoff(permit)
         backoff = self._backoff(call, error)

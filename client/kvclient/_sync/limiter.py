@@ -7,36 +7,37 @@ Invariant: a caller that is cancelled at any point does not delay other callers.
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 
 from kvclient._backend import sync as _backend
 from kvclient._concurrency_limit import AdaptiveLimit, Permit
 
 
 class Limiter:
-    """Adds waiting and locking to an `AdaptiveLimit`. `timeout` is the client's default in seconds."""
+    """Adds waiting and locking to the `AdaptiveLimit` of each kind. `timeout` is the default in seconds."""
 
     def __init__(self, timeout: float) -> None:
-        self._limit = AdaptiveLimit(timeout)
+        self._limits: defaultdict[int, AdaptiveLimit] = defaultdict(lambda: AdaptiveLimit(timeout))
         self._mutex = _backend.Mutex()
         self._timers = _backend.TimerWheel()
         self._deferred_admit = _backend.Deferred(self._admit)
 
-    @property
-    def size_max(self) -> int:
-        """The number of operations that one permit should cover at most."""
-        return self._limit.limit
+    def size_max(self, kind: int) -> int:
+        """Return the number of operations of this kind that one permit should cover at most."""
+        with self._mutex:
+            return self._limits[kind].limit
 
     def try_acquire(self, permit: Permit) -> bool:
         """Admit `permit` if it need not wait. Otherwise return False, and the caller must `acquire` it."""
         now = time.monotonic()
         with self._mutex:
-            return self._limit.try_admit(permit, now)
+            return self._limits[permit.kind].try_admit(permit, now)
 
     def acquire(self, permit: Permit) -> None:
         """Wait until `permit` is admitted or its deadline passes. `release` must follow in either case."""
         now = time.monotonic()
         with self._mutex:
-            may_be_next = self._limit.enter(permit, now)
+            may_be_next = self._limits[permit.kind].enter(permit, now)
         if may_be_next:
             self._deferred_admit.run()
         if not permit.is_admitted:
@@ -45,28 +46,33 @@ class Limiter:
     def release(self, permit: Permit) -> None:
         """Release a permit, or withdraw one that is still waiting."""
         with self._mutex:
-            self._limit.leave(permit)
-        if self._limit.waiting:
+            limit = self._limits[permit.kind]
+            limit.leave(permit)
+        if limit.has_waiters and not self._deferred_admit.is_due:
             self._admit()
 
     def release_during_backoff(self, permit: Permit) -> None:
         """Stop counting a permit whose operation is being retried after an error other than overload."""
         with self._mutex:
-            self._limit.release_during_backoff(permit)
+            self._limits[permit.kind].release_during_backoff(permit)
         self._admit()
 
-    def on_success(self, sent: float) -> None:
+    def on_success(self, kind: int, sent: float) -> None:
         """Record a successful attempt that was sent at the monotonic time `sent`."""
-        self._limit.on_success(sent, time.monotonic())
+        if (limit := self._limits.get(kind)) is not None:  # Adding a limit would need the mutex.
+            limit.on_success(sent, time.monotonic())
 
-    def on_overload(self, sent: float, now: float) -> None:
+    def on_overload(self, kind: int, sent: float, now: float) -> None:
         """Record that a node was overloaded for an attempt that was sent at the monotonic time `sent`."""
         with self._mutex:
-            self._limit.on_overload(sent, now)
+            self._limits[kind].on_overload(sent, now)
 
     def _admit(self) -> None:
         with self._mutex:
-            admitted = self._limit.admit(time.monotonic())
+            now = time.monotonic()
+            admitted: list[Permit] = []
+            for limit in self._limits.values():
+                admitted += limit.admit(now)
         for permit in admitted:
             if permit.future is not None:
                 permit.future.set()

@@ -29,8 +29,8 @@ ANSWERS: Final = (
     "SESSION_LOST",
 )
 """Outcomes that count as answered."""
-NOT_COUNTED: Final = ("CANCELLED",)
-"""Outcomes that count neither way, because the caller cancelled the request."""
+NOT_COUNTED: Final = ("CANCELLED", "WOULD_BLOCK")
+"""Outcomes that count neither way, because the caller cancelled the request or sends it again."""
 BATCH: Final = "batch"
 """Batches are excluded from totals, because their operations are counted individually."""
 

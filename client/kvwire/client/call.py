@@ -38,6 +38,8 @@ logger = logging.getLogger(__name__)
 
 CODES = {code.value[0]: code for code in grpc.StatusCode}
 GARBAGE_COLLECTED = Status(CANCELLED, "Cancelled upon garbage collection!")
+EXPIRED_UNSENT = Status(DEADLINE_PASSED.code, DEADLINE_PASSED.details)
+"""The status of a call that timed out without a stream. Only `debug_error_string` shows the difference."""
 FINISHED = "RPC already finished."
 NO_RESPONSE = "the server sent no response"
 HALF_CLOSED = 'RPC is half closed after calling "done_writing".'
@@ -110,6 +112,10 @@ class Call(grpc.aio.Call):
     def on_writable(self) -> None:
         """Wake the writers, because the send queue has drained."""
         self._wake()
+
+    def on_deadline(self) -> None:
+        """End the call, because its deadline has passed."""
+        self.end(EXPIRED_UNSENT if self._stream is None else DEADLINE_PASSED)
 
     def on_unprocessed(self, status: Status) -> None:
         """Retry a call that the server did not process, or end it with `status` if it cannot be retried."""
@@ -275,13 +281,14 @@ def rpc_error(status: Status, initial: ResponseHeaders | None = None) -> grpc.ai
 
 
 def _describe(status: Status) -> str:
-    return f"{CODES[status.code].name}: {status.details}"
+    prefix = "not sent: " if status is EXPIRED_UNSENT else ""
+    return f"{prefix}{CODES[status.code].name}: {status.details}"
 
 
 def _expire(reference: Call | weakref.ref[Call]) -> None:
     call = reference() if isinstance(reference, weakref.ref) else reference
     if call is not None:
-        call.end(DEADLINE_PASSED)
+        call.on_deadline()
 
 
 def _too_large(size: int, size_max: int) -> Status:

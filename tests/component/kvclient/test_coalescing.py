@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 
 import pytest
 
@@ -15,31 +16,33 @@ from tests.support.fake_network import on_fake_network
 async def occupy_rpc_slots(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> tuple[asyncio.Event, list[asyncio.Task[object]]]:
-    """Fill both RPC slots of the only node with reads that stall until the returned event is set."""
+    """Fill both RPC slots for strong writes on the only node. They stall until the returned event is set."""
     node = cluster.nodes["n1"]
     event = asyncio.Event()
     node.faults.extend(Fault(stall=event) for _ in range(2))
-    tasks: list[asyncio.Task[object]] = [asyncio.create_task(kv.get(f"busy{number}")) for number in range(2)]
-    while node.calls["Get"] < 2:
+    tasks: list[asyncio.Task[object]] = [
+        asyncio.create_task(kv.put(f"busy{number}", "x")) for number in range(2)
+    ]
+    while node.calls["Put"] < 2:
         await asyncio.sleep(0.001)
     return event, tasks
 
 
 async def test_operations_queued_for_a_busy_node_are_sent_as_one_batch() -> None:
-    """Reads and writes queue while two RPCs are in flight, and keep their order in the batch."""
+    """Puts and deletes queue while two RPCs are in flight, and keep their order in the batch."""
     async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri) as kv:
         event, busy = await occupy_rpc_slots(cluster, kv)
         writes = [asyncio.create_task(kv.put(f"k{number}", str(number))) for number in range(20)]
-        reads = [asyncio.create_task(kv.get(f"k{number}")) for number in range(20)]
+        deletes = [asyncio.create_task(kv.delete(f"k{number}")) for number in range(20)]
         for _ in range(5):
             await asyncio.sleep(0)
         event.set()
         assert len(await asyncio.gather(*writes)) == 20
-        values = await asyncio.gather(*reads)
+        deleted = await asyncio.gather(*deletes)
         await asyncio.gather(*busy)
-        assert [value.text for value in values if value is not None] == [str(number) for number in range(20)]
+        assert all(result.found for result in deleted)
         assert cluster.nodes["n1"].batch_sizes == [40]
-        assert (cluster.calls("Put"), cluster.calls("Get")) == (0, 2)
+        assert (cluster.calls("Put"), cluster.calls("Delete")) == (2, 0)
 
 
 async def test_sequential_operations_are_not_batched() -> None:
@@ -81,6 +84,19 @@ async def test_short_deadline_does_not_affect_other_operations_in_the_batch() ->
         held.set()
         assert (await long_deadline).revision > 0
         await asyncio.gather(*busy)
+
+
+async def test_write_that_times_out_before_its_connection_is_ready_is_definite() -> None:
+    """The port accepts the connection, but nothing answers the HTTP/2 preface."""
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        cluster = FakeCluster(nodes=1)
+        cluster.nodes["n1"].port = silent.getsockname()[1]
+        kv = kvclient.connect(f"{cluster.uri}&transport=kvwire")
+        kv._context.router.load(cluster.topology(), 0.0)
+        with pytest.raises(errors.KvError) as caught:
+            await kv.put("k", "v", consistency="eventual", timeout=0.1)
+        await kv.close()
+    assert caught.value.definite
 
 
 async def test_large_values_are_split_into_batches_within_the_size_limit() -> None:

@@ -94,17 +94,10 @@ async def test_each_batched_write_has_its_own_request_id() -> None:
     """Eventual writes have no request id."""
     async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri) as kv:
         node = cluster.nodes["n1"]
-        event = asyncio.Event()
-        node.faults.extend(Fault(stall=event) for _ in range(2))
-        busy = [asyncio.ensure_future(kv.get("b")) for _ in range(2)]
-        while node.calls["Get"] < 2:
-            await asyncio.sleep(0)
-        writes = [asyncio.ensure_future(kv.put(f"k{number}", "v")) for number in range(5)]
-        eventual = asyncio.ensure_future(kv.put("e", "v", consistency="eventual"))
-        for _ in range(3):
-            await asyncio.sleep(0)
-        event.set()
-        await asyncio.gather(*busy, *writes, eventual)
+        batch = kv.batch()
+        for number in range(5):
+            batch.put(f"k{number}", "v")
+        await batch.put("e", "v", consistency="eventual").run()
         assert node.batch_sizes == [6]
         assert [request_id and request_id.sequence for request_id in cluster.request_ids] == [
             1,

@@ -12,9 +12,12 @@ import kvclient
 from kvclient import errors
 from kvclient._backend import sync
 from kvclient._concurrency_limit import LIMIT_INITIAL, LIMIT_MAX
+from kvclient._requests import put_call
 from tests.sim.loop import SimulatedLoop
 from tests.support.fake_cluster import OVERLOADED, FakeCluster, Fault, running_cluster
 from tests.support.fake_network import on_fake_network
+
+STRONG_WRITE = put_call("k", "v", kvclient.Consistency.STRONG, None, None).kind
 
 
 @on_fake_network
@@ -67,7 +70,7 @@ def test_blocking_client_keeps_waiting_for_admission_after_a_wakeup_check(
         kvclient.connect_sync(cluster.uri) as kv,
         ThreadPoolExecutor() as threads,
     ):
-        kv._context.executor.limiter._limit.limit = 1
+        kv._context.executor.limiter._limits[STRONG_WRITE].limit = 1
         held = asyncio.Event()
         cluster.leader_of("k").faults.append(Fault(stall=held))
         first = threads.submit(kv.put, "k", "1", timeout=60)
@@ -90,7 +93,7 @@ async def test_overloaded_errors_lower_the_concurrency_limit_and_are_retried(clu
         for node in cluster.nodes.values():
             node.faults.extend(Fault(before=OVERLOADED) for _ in range(3))
         assert len(await asyncio.gather(*(kv.put(f"k{number}", "x") for number in range(100)))) == 100
-        assert kv._context.executor.limiter.size_max < LIMIT_INITIAL
+        assert kv._context.executor.limiter.size_max(STRONG_WRITE) < LIMIT_INITIAL
 
 
 async def test_close_fails_all_operations_that_wait_for_admission(cluster: FakeCluster) -> None:

@@ -100,8 +100,8 @@ async def test_statistics_record_queue_time_only_for_queued_operations() -> None
     async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri) as kv:
         event = asyncio.Event()
         cluster.nodes["n1"].faults.extend(Fault(stall=event) for _ in range(2))
-        busy = [asyncio.create_task(kv.get("busy")) for _ in range(2)]
-        while cluster.calls("Get") < 2:
+        busy = [asyncio.create_task(kv.delete("busy")) for _ in range(2)]
+        while cluster.calls("Delete") < 2:
             await asyncio.sleep(0)
         tasks = [asyncio.create_task(kv.put(f"k{number}", "v")) for number in range(5)]
         for _ in range(5):
@@ -109,13 +109,13 @@ async def test_statistics_record_queue_time_only_for_queued_operations() -> None
         tasks[0].cancel()
         event.set()
         await asyncio.gather(*busy, *tasks, return_exceptions=True)
-        get, put = kv.statistics().operations
+        delete, put = kv.statistics().operations
     assert cluster.nodes["n1"].batch_sizes == [4]
-    assert counts(kvclient.Statistics(since=0, at=0, operations=(get, put))) == {
-        ("get", "STRONG"): {"OK": 2},
+    assert counts(kvclient.Statistics(since=0, at=0, operations=(delete, put))) == {
+        ("delete", "STRONG"): {"OK": 2},
         ("put", "STRONG"): {"OK": 4, "CancelledError": 1},
     }
-    assert (get.queue.count, put.queue.count) == (0, 5)
+    assert (delete.queue.count, put.queue.count) == (0, 5)
     assert put.queue.max_us <= put.durations.max_us
 
 

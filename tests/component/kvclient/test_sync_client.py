@@ -137,6 +137,24 @@ def test_sync_client_queues_only_beyond_eight_concurrent_operations() -> None:
         assert node.batch_sizes == [3]
 
 
+def test_sync_client_serves_other_kinds_of_calls_while_strong_writes_stall() -> None:
+    with (
+        running_cluster(nodes=1) as (single, do),
+        kvclient.connect_sync(single.uri) as kv,
+        ThreadPoolExecutor(12) as threads,
+    ):
+        event = asyncio.Event()
+        single.nodes["n1"].faults.extend(Fault(stall=event) for _ in range(10))
+        writes = [threads.submit(kv.put, f"k{number}", "v", timeout=600) for number in range(12)]
+        try:
+            until(lambda: single.calls("Put") == 10, what="the writes to take all slots")
+            kv.put("other", "v", consistency="eventual")
+            assert kv.get("other") is not None
+            assert not any(write.done() for write in writes)
+        finally:
+            do(_set(event))
+
+
 def test_sync_client_retries_rejected_and_lost_writes_and_applies_them_once(running: Running) -> None:
     """As with asyncio, an eventual write with a lost response is not retried."""
     cluster, _ = running
@@ -203,9 +221,9 @@ def test_sync_client_timeout_in_the_queue_does_not_affect_other_threads() -> Non
 
         def work(number: int) -> None:
             if number < 2:
-                kv.get(f"busy{number}")
+                kv.delete(f"busy{number}")
                 return
-            while node.calls["Get"] < 2:
+            while node.calls["Delete"] < 2:
                 threading.Event().wait(0.001)
             if number == 2:
                 with pytest.raises(errors.DeadlineExceeded) as found:

@@ -19,7 +19,7 @@ from opentelemetry.trace import NonRecordingSpan, SpanContext, SpanKind, StatusC
 import kvclient
 from kvclient import _requests, errors
 from kvclient._tracing import LINKS_MAX, ServerAttributes, Tracing
-from kvclient.types import Consistency
+from kvclient.types import Consistency, WriteConsistency
 from tests.support.fake_cluster import NO_LEADER, FakeCluster, FakeNode, Fault, running_cluster
 from tests.support.fake_network import on_fake_network
 from tests.support.values import bytes_of
@@ -94,14 +94,16 @@ def application(*, sampled: bool) -> Iterator[str]:
 
 
 async def _occupy_rpc_slots(
-    cluster: FakeCluster, kv: kvclient.AsyncClient
+    cluster: FakeCluster, kv: kvclient.AsyncClient, consistency: WriteConsistency = "strong"
 ) -> tuple[asyncio.Event, list[asyncio.Task[Any]]]:
-    """Fill both RPC slots of the only node with reads that stall until the returned event is set."""
+    """Fill both RPC slots for writes on the only node. They stall until the returned event is set."""
     node = cluster.nodes["n1"]
     event = asyncio.Event()
     node.faults.extend(Fault(stall=event) for _ in range(2))
-    tasks: list[asyncio.Task[Any]] = [asyncio.create_task(kv.get("busy")) for _ in range(2)]
-    while node.calls["Get"] < 2:
+    tasks: list[asyncio.Task[Any]] = [
+        asyncio.create_task(kv.increment("busy", consistency=consistency)) for _ in range(2)
+    ]
+    while node.calls["Increment"] < 2:
         await asyncio.sleep(0.001)
     return event, tasks
 
@@ -390,7 +392,7 @@ async def test_lost_batch_response_fails_the_batch_span_and_every_call_stage() -
         FakeCluster(nodes=1) as cluster,
         kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv,
     ):
-        event, busy = await _occupy_rpc_slots(cluster, kv)
+        event, busy = await _occupy_rpc_slots(cluster, kv, "eventual")
         cluster.nodes["n1"].faults.append(Fault(lose_response=True))
         tasks = [
             asyncio.create_task(kv.put(f"k{number}", "v", consistency="eventual")) for number in range(2)
@@ -474,7 +476,7 @@ async def test_cancellation_ends_the_current_stage_and_the_operation_span() -> N
         await kv.put("after", "v")
     withdrawn = traced.spans("Put")[0]
     left = next(span for span in traced.spans("Delete") if "error.type" in _attributes(span))
-    alone = next(span for span in traced.spans("Get") if "error.type" in _attributes(span))
+    alone = next(span for span in traced.spans("Increment") if "error.type" in _attributes(span))
     stages = {span: traced.stages(span) for span in (withdrawn, left, alone)}
     assert _names(stages[withdrawn]) == ["client.queue"]
     assert _names(stages[left]) == _names(stages[alone]) == ["client.queue", "client.call"]
@@ -540,7 +542,7 @@ async def test_timeout_is_recorded_on_the_stage_in_which_it_occurred() -> None:
         FakeCluster(nodes=1) as cluster,
         kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv,
     ):
-        event, busy = await _occupy_rpc_slots(cluster, kv)
+        event, busy = await _occupy_rpc_slots(cluster, kv, "eventual")
         with pytest.raises(errors.DeadlineExceeded):
             await kv.put("queued", "v", consistency="eventual", timeout=0.01)
         (span,) = traced.spans("Put")

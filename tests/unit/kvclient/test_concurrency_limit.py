@@ -19,6 +19,7 @@ from kvclient._concurrency_limit import (
     AdaptiveLimit,
     Permit,
 )
+from kvclient._lanes import Group
 from kvclient._requests import put_call, reserved_get_call, txn_call
 from kvclient._retry import attempt_share
 from kvclient._txn_encoding import encode_operation
@@ -57,6 +58,30 @@ def full_limiter() -> tuple[AdaptiveLimit, Permit]:
     filling = new_permit(LIMIT_MAX)
     assert enter(limiter, filling, 0.0) == [filling]
     return limiter, filling
+
+
+def permit_in(group: Group) -> Permit:
+    call = put_call("k", b"", Consistency.STRONG, None, None)
+    call.group = group
+    return Permit([call], math.inf)
+
+
+def test_lane_gets_its_share_while_another_lane_holds_the_whole_limit() -> None:
+    limiter, _ = full_limiter()
+    assert enter(limiter, new_permit(), 0.0) == []
+    group = Group("other", frozenset())
+    for _number in range(LIMIT_INITIAL):
+        limiter.enter(permit_in(group), 0.0)
+    assert len(limiter.admit(0.0)) == LIMIT_INITIAL // 2
+
+
+@pytest.mark.parametrize("lanes", [3, 100, 1_000])
+def test_burst_over_many_lanes_stays_within_the_limit(lanes: int) -> None:
+    limiter = AdaptiveLimit(5.0)
+    groups = [Group(str(number), frozenset()) for number in range(lanes)]
+    for number in range(2_000):
+        limiter.enter(permit_in(groups[number % lanes]), 0.0)
+    assert len(limiter.admit(0.0)) == LIMIT_INITIAL
 
 
 def test_full_limiter_admits_waiters_in_order() -> None:

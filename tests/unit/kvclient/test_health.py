@@ -53,7 +53,7 @@ def test_concurrent_failures_count_once_and_probe_backoff_doubles_to_two_seconds
         health.of("a").on_probe_succeeded()
         health.on_failure("a", 0.0)
     assert 1.5 <= health.of("a").probe_at <= 2.5
-    health.of("a").on_response()
+    health.of("a").on_response(0.0)
     health.on_failure("a", 0.0)
     assert health.of("a").probe_at < 0.2
 

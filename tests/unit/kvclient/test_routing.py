@@ -39,7 +39,7 @@ def router() -> Router:
     result = Router(("h:1", "h:9"), ConstantRandom())
     result.load(topology(), 0.0)
     for number in range(1, 5):
-        result.health.of(f"h:{number}").on_response()
+        result.health.of(f"h:{number}").on_response(0.0)
     return result
 
 
@@ -120,8 +120,29 @@ def test_short_timeout_does_not_mark_the_node_unusable(router: Router) -> None:
     """A timeout after 10 ms is no evidence that the node has failed, but one after a second is."""
     assert router.on_error(STRONG, "h:1", errors.DeadlineExceeded("x"), 0.0, 0.01) is False
     assert router.health.is_usable("h:1", 0.0)
-    assert router.on_error(STRONG, "h:1", errors.DeadlineExceeded("x"), 0.0, 1.0) is True
-    assert not router.health.is_usable("h:1", 0.0)
+    assert router.on_error(STRONG, "h:1", errors.DeadlineExceeded("x"), 1.0, 1.0) is True
+    assert not router.health.is_usable("h:1", 1.0)
+
+
+@pytest.mark.parametrize("kind", [errors.DeadlineExceeded, errors.Unavailable])
+def test_failure_of_one_shard_does_not_mark_the_node_unusable(
+    router: Router, kind: type[errors.KvError]
+) -> None:
+    router.on_error(STRONG, "h:1", kind("x", metadata={"shard": "0"}), 1.0, 1.0)
+    assert router.health.is_usable("h:1", 1.0)
+
+
+def test_timeout_does_not_mark_a_node_that_has_served_other_calls_meanwhile(router: Router) -> None:
+    router.health.of("h:1").on_response(0.9)
+    router.on_error(STRONG, "h:1", errors.DeadlineExceeded("x"), 1.0, 1.0)
+    assert router.health.is_usable("h:1", 1.0)
+
+
+def test_node_that_has_timed_out_is_preferred_to_unreachable_nodes(router: Router) -> None:
+    for node in router.nodes[1:]:
+        router.on_error(STRONG, node, errors.Unavailable("x", reason=CONNECT_FAILED), 0.0, 0.0)
+    router.on_error(STRONG, "h:1", errors.DeadlineExceeded("x"), 1.0, 1.0)
+    assert router.node_for(EVENTUAL, 1.0) == "h:1"
 
 
 def test_responses_update_the_cached_leader(router: Router) -> None:
