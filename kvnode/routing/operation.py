@@ -274,6 +274,7 @@ class Operation(Expiring, Generic[R]):
                     behind.append(replica)
         if self._has_waited_for_pending or not behind:
             return False
+        self.context.check_may_block("earlier eventual writes of its key")
         self._has_waited_for_pending = True
         self.wait(partial(self.services.local.wait_for_own_writes, behind, self.context))
         return True

@@ -99,6 +99,7 @@ class StrongWrite(Operation[bytes]):
         elif isinstance(plan, WaitForLeader):
             self.wait_for_leader(plan)
         else:
+            self.context.check_may_block("a transaction's lock")
             locks = self.services.locks
             self._priority = self._priority or locks.new_priority()
             until_free = partial(locks.until_free, plan.replica, plan.wanted, self.context, self._priority)
