@@ -39,6 +39,7 @@ CLIENT = (
     "kvclient/_health.py",
     "kvclient/_lanes.py",
     "kvclient/_routing.py",
+    "kvclient/_session.py",
     "kvcommon/hashing.py",
     "kvcommon/histogram.py",
     "kvwire/client/connection.py",

@@ -19,6 +19,7 @@ from kvclient.errors import SessionInvalid
 
 SEEN_NODES_MAX: Final = 16
 """The number of origins that a server accepts in `PutRequest.seen`."""
+_STRONG: Final[int] = kv_pb2.CONSISTENCY_STRONG
 _parse: Final = kv_pb2.SessionToken.FromString
 
 Positions = dict[int, kv_pb2.SessionPosition]
@@ -109,16 +110,18 @@ class SessionToken:
 
 
 class _ShardSeen:
-    __slots__ = ("generation", "hlc", "latest", "revision", "token")
-
     def __init__(self, generation: int) -> None:
         self.generation = generation
+        self.suffix = kv_pb2.SessionPosition(generation=generation).SerializeToString()
+        """The usual end of the tokens of this generation."""
         self.revision = 0
         self.hlc = 0
         self.latest: dict[str, tuple[int, int]] = {}
         """The incarnation and sequence number of each node's latest write, the most recently seen last."""
         self.token = b""
         """The token that was added last. Concurrent responses often repeat it."""
+        self.encoded = b""
+        """The fields above as a `SessionPosition`, or empty if they have changed since."""
 
 
 class ClientSeen:
@@ -137,19 +140,31 @@ class ClientSeen:
 
     def on_served(self, served: kv_pb2.Served) -> None:
         """Add what a response has shown of one shard."""
-        shard = served.shard
-        token = served.session
+        shard: int = served.shard
+        token: bytes = served.session
         seen = self._shards.get(shard)
-        if (seen is not None and seen.token == token) or (position := _position_in(served)) is None:
+        if seen is not None and seen.token == token:
+            return
+        if seen is not None and served.consistency == _STRONG and token.endswith(seen.suffix):
+            # A strong operation sees no pending write, so its token need not be parsed.
+            revision: int = served.revision
+            if revision > seen.revision:
+                with self._mutex:
+                    seen.encoded = b""
+                    seen.revision = max(seen.revision, revision)
+            return
+        position = _position_in(served)
+        if position is None:
             return
         with self._mutex:
             seen = self._shards.get(shard)
             if seen is None or seen.generation != position.generation:
                 seen = self._shards[shard] = _ShardSeen(position.generation)
+            seen.encoded = b""
             seen.revision = max(seen.revision, position.revision, position.voted)
             seen.hlc = max(seen.hlc, position.hlc)
             if origins := position.origins:
-                for origin in origins:
+                for origin in origins[:]:
                     known = seen.latest.pop(origin.node, (0, 0))
                     seen.latest[origin.node] = max(known, (origin.incarnation, origin.sequence))
                 while len(seen.latest) > SEEN_NODES_MAX:
@@ -160,13 +175,16 @@ class ClientSeen:
         """Set the empty field `seen` of an eventual write to the shard."""
         with self._mutex:
             seen = self._shards.get(shard)
-            if seen is not None:
+            if seen is not None and seen.encoded:
+                position.MergeFromString(seen.encoded)
+            elif seen is not None:
                 position.shard = shard
                 position.generation = seen.generation
                 position.revision = seen.revision
                 position.hlc = seen.hlc
                 for node, (incarnation, sequence) in seen.latest.items():
                     position.origins.add(node=node, incarnation=incarnation, sequence=sequence)
+                seen.encoded = position.SerializeToString()
 
     def fill_pending(self, positions: Any) -> None:
         """Add a position to a repeated field for each shard in which the client has seen a pending write."""

@@ -29,8 +29,11 @@ ANSWERS: Final = (
     "SESSION_LOST",
 )
 """Outcomes that count as answered."""
-NOT_COUNTED: Final = ("CANCELLED", "WOULD_BLOCK")
-"""Outcomes that count neither way, because the caller cancelled the request or sends it again."""
+NOT_COUNTED: Final = {
+    "CANCELLED": "the caller cancelled the request",
+    "WOULD_BLOCK": "the SDK sent the request again",
+}
+"""Outcomes that count neither way, each with the reason."""
 BATCH: Final = "batch"
 """Batches are excluded from totals, because their operations are counted individually."""
 

@@ -233,8 +233,9 @@ def _rates_parts(title: str, rates: Sequence[SuccessRate]) -> Iterator[Part]:
     used = [outcome for outcome in ANSWERS[1:] if any(outcome in rate.counts for rate in rates)]
     if used:
         yield f"({', '.join(used)}: counted as answered)"
-    if any(outcome in rate.counts for rate in rates for outcome in NOT_COUNTED):
-        yield f"({', '.join(NOT_COUNTED)}: not counted, because the caller cancelled the request)"
+    for outcome, reason in NOT_COUNTED.items():
+        if any(outcome in rate.counts for rate in rates):
+            yield f"({outcome}: not counted, because {reason})"
 
 
 def _outages_table(found: Availability) -> Table:

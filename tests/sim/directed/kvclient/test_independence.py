@@ -159,16 +159,14 @@ async def test_calls_do_not_wait_for_the_lock_of_another_key(
 
 
 @on_simulated_cluster(shards=2)
-async def test_eventual_write_does_not_wait_for_eventual_writes_of_a_locked_key(
+async def test_eventual_writes_of_a_locked_key_do_not_wait(
     cluster: SimulatedCluster, other: AsyncClient
 ) -> None:
     async with connect(cluster) as kv, locked(cluster, other) as key:
         await asyncio.sleep(0.1)
         put = partial(kv.put, value="v", consistency="eventual")
-        blocked = [asyncio.create_task(put(key)) for _ in range(10)]
-        await asyncio.create_task(put(key + "free"))
-        assert not any(write.done() for write in blocked)
-        await asyncio.gather(*blocked)
+        async with asyncio.timeout(0.04):
+            await asyncio.gather(*(put(key) for _ in range(10)))
 
 
 @pytest.mark.parametrize("entry", ["n1", "n3"])

@@ -276,8 +276,12 @@ async def test_flushes_and_superseded_writes_are_counted(nodes: InMemoryCluster)
     """An eventual write that loses to a strong write counts as superseded on every replica."""
     node = nodes.nodes["n1"]
     shard = node.core.shard_map.shard_of(b"k")
-    await nodes.put(b"k", consistency=EVENTUAL)
-    await nodes.put(b"k")
+    leader = nodes.leader(shard).me.node
+    follower = next(name for name in nodes.nodes if name != leader)
+    nodes.cut_off = {follower}
+    await nodes.put(b"k", consistency=EVENTUAL, at=follower)
+    await nodes.put(b"k", at=leader)
+    nodes.cut_off = set()
     await nodes.until(
         lambda: all(
             member.replicas[shard].machine.eventual.superseded_total == 1 for member in nodes.nodes.values()
