@@ -22,6 +22,8 @@ EXPLORATION: Final = 1 / 64
 NEAR_FACTOR: Final = 1.5
 NEAR_S: Final = 0.0005
 """A node counts as equally near if its latency is at most that factor and this margin above the lowest."""
+NEAR_FOR_WRITES_S: Final = 0.003
+"""The same margin for a write, which compares distances. It includes the zones of one region."""
 AVOID_S_MIN: Final = 0.1
 AVOID_S_MAX: Final = 2.0
 UNREACHABLE_S: Final = 5.0
@@ -36,6 +38,7 @@ class NodeHealth:
     """The health of one node."""
 
     __slots__ = (
+        "distance_s",
         "failures",
         "has_responded",
         "is_usable",
@@ -51,6 +54,8 @@ class NodeHealth:
         self.is_usable = True
         self.latency_s = 0.0
         """The average latency of local reads. It is 0 until measured, so that a new node is tried."""
+        self.distance_s = 0.0
+        """The lowest recent latency, or 0. Unlike the average, it hardly depends on the load."""
         self.failures = 0
         """The number of consecutive failures since the last successful operation."""
         self.probe_at = 0.0
@@ -92,6 +97,7 @@ class NodeHealth:
 
     def on_latency(self, seconds: float) -> None:
         """Record the latency of a read."""
+        self.distance_s = min(seconds, 1.01 * self.distance_s or seconds)
         self.latency_s = (
             seconds if not self.latency_s else self.latency_s + SMOOTHING * (seconds - self.latency_s)
         )
@@ -162,22 +168,25 @@ class Health:
         now: float,
         avoid: str | None = None,
         preferred: str | None = None,
-        explores: bool = True,
+        is_write: bool = False,
     ) -> str | None:
         """Return the usable node with the lowest latency other than `avoid`, or `preferred` if it is as near.
 
-        If `explores` is set, the result is occasionally a random node.
+        A read measures the latency, so it also tries unmeasured nodes, and occasionally a random one.
         """
         usable = [node for node in nodes if node != avoid and self.is_usable(node, now)]
         if len(usable) < 2:
             return usable[0] if usable else None
-        if explores and self._rng.random() < EXPLORATION:
+        if not is_write and self._rng.random() < EXPLORATION:
             return self._rng.choice(usable)
+        if is_write and preferred is not None and preferred in usable:
+            nearer_s = (self.of(preferred).distance_s - NEAR_FOR_WRITES_S) / NEAR_FACTOR
+            usable = [node for node in usable if 0 < self.of(node).distance_s < nearer_s]
+            if not usable:
+                return preferred
+        best = min(usable, key=lambda node: self.of(node).latency_s)
         if preferred is None or preferred not in usable:
-            return min(usable, key=lambda node: self.of(node).latency_s)
-        # Only a call that measures the latency gains anything from trying an unmeasured node.
-        known = [node for node in usable if explores or self.of(node).latency_s]
-        best = min(known, key=lambda node: self.of(node).latency_s, default=preferred)
+            return best
         is_as_near = self.of(preferred).latency_s <= NEAR_FACTOR * self.of(best).latency_s + NEAR_S
         return preferred if is_as_near else best
 

@@ -140,9 +140,7 @@ class Router:
             leader = shard_map.leaders[shard]
             if call.strong and leader is not None and leader != avoid and self.health.is_usable(leader, now):
                 return leader
-            replica = self.health.nearest(
-                shard_map.replicas[shard], now, avoid, leader, explores=not call.method.is_write
-            )
+            replica = self.health.nearest(shard_map.replicas[shard], now, avoid, leader, call.method.is_write)
             if replica is not None:
                 return replica
         return self.nearest(now, avoid)

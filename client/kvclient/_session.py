@@ -20,6 +20,7 @@ from kvclient.errors import SessionInvalid
 SEEN_NODES_MAX: Final = 16
 """The number of origins that a server accepts in `PutRequest.seen`."""
 _STRONG: Final[int] = kv_pb2.CONSISTENCY_STRONG
+_SESSION: Final[int] = kv_pb2.CONSISTENCY_SESSION
 _parse: Final = kv_pb2.SessionToken.FromString
 
 Positions = dict[int, kv_pb2.SessionPosition]
@@ -59,6 +60,24 @@ def _position_in(served: kv_pb2.Served) -> kv_pb2.SessionPosition | None:
 
 def _origins_of(position: kv_pb2.SessionPosition) -> dict[tuple[str, int], int]:
     return {(origin.node, origin.incarnation): origin.sequence for origin in position.origins}
+
+
+def _remove_echo(position: kv_pb2.SessionPosition, served: kv_pb2.Served, sent: bytes) -> None:
+    """Remove what a node has copied from the request's token without verifying it.
+
+    That token may be a forged cookie, which must not affect the other users of the client.
+    """
+    position.hlc = min(position.hlc, served.hlc)
+    if served.consistency == _SESSION:  # The replica has everything that the token names.
+        return
+    for claimed in _parse(sent).positions[:]:
+        if claimed.shard == position.shard:
+            if position.revision <= claimed.revision:
+                position.revision = served.revision
+            echoed = _origins_of(claimed)
+            for origin in position.origins[:]:
+                if origin.sequence <= echoed.get((origin.node, origin.incarnation), 0):
+                    position.origins.remove(origin)
 
 
 class SessionToken:
@@ -136,10 +155,12 @@ class ClientSeen:
 
     def __init__(self, mutex: Any, inherited: ClientSeen | None = None) -> None:
         self._mutex = mutex
+        self.has_pending: bool = inherited is not None and inherited.has_pending
+        """True once the client has seen a pending write. Until then, strong writes need no `seen`."""
         self._shards: dict[int, _ShardSeen] = {} if inherited is None else inherited._shards
 
-    def on_served(self, served: kv_pb2.Served) -> None:
-        """Add what a response has shown of one shard."""
+    def on_served(self, served: kv_pb2.Served, request: Any = None) -> None:
+        """Add what the response to `request` has shown of one shard."""
         shard: int = served.shard
         token: bytes = served.session
         seen = self._shards.get(shard)
@@ -156,28 +177,35 @@ class ClientSeen:
         position = _position_in(served)
         if position is None:
             return
+        sent: bytes = getattr(request, "session", b"")
+        if isinstance(request, kv_pb2.WatchRequest):
+            sent += request.resume
+        if sent:
+            _remove_echo(position, served, sent)
         with self._mutex:
             seen = self._shards.get(shard)
             if seen is None or seen.generation != position.generation:
                 seen = self._shards[shard] = _ShardSeen(position.generation)
             seen.encoded = b""
-            seen.revision = max(seen.revision, position.revision, position.voted)
+            seen.revision = max(seen.revision, position.revision)
             seen.hlc = max(seen.hlc, position.hlc)
             if origins := position.origins:
+                self.has_pending = True
                 for origin in origins[:]:
                     known = seen.latest.pop(origin.node, (0, 0))
                     seen.latest[origin.node] = max(known, (origin.incarnation, origin.sequence))
                 while len(seen.latest) > SEEN_NODES_MAX:
                     del seen.latest[next(iter(seen.latest))]
-            seen.token = token
+            seen.token = b"" if sent else token
 
     def fill(self, position: kv_pb2.SessionPosition, shard: int) -> None:
-        """Set the empty field `seen` of an eventual write to the shard."""
+        """Set the field `seen` of a write to the shard."""
         with self._mutex:
             seen = self._shards.get(shard)
             if seen is not None and seen.encoded:
-                position.MergeFromString(seen.encoded)
+                position.ParseFromString(seen.encoded)
             elif seen is not None:
+                position.Clear()
                 position.shard = shard
                 position.generation = seen.generation
                 position.revision = seen.revision
@@ -188,6 +216,7 @@ class ClientSeen:
 
     def fill_pending(self, positions: Any) -> None:
         """Add a position to a repeated field for each shard in which the client has seen a pending write."""
+        del positions[:]
         for shard, seen in list(self._shards.items()):
             if seen.latest:
                 self.fill(positions.add(), shard)

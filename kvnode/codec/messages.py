@@ -4227,11 +4227,12 @@ class Compare(protobuf.Message):
 class TxnRequest(protobuf.Message):
     """The message `kvapi.v1.TxnRequest`."""
 
-    __slots__ = ("compare", "otherwise", "request", "session", "text", "then", "turn")
+    __slots__ = ("compare", "otherwise", "request", "seen", "session", "text", "then", "turn")
     COMPARE_FIELD: Final = 1
     THEN_FIELD: Final = 2
     OTHERWISE_FIELD: Final = 3
     REQUEST_FIELD: Final = 4
+    SEEN_FIELD: Final = 8
 
     def __init__(
         self,
@@ -4243,6 +4244,7 @@ class TxnRequest(protobuf.Message):
         text: bool = False,
         session: bytes = b"",
         turn: bytes = b"",
+        seen: list[SessionPosition] | None = None,
     ) -> None:
         self.compare: list[Compare] = [] if compare is None else compare
         self.then: list[BatchOperation] = [] if then is None else then
@@ -4251,6 +4253,7 @@ class TxnRequest(protobuf.Message):
         self.text = text
         self.session = session
         self.turn = turn
+        self.seen: list[SessionPosition] = [] if seen is None else seen
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -4268,6 +4271,8 @@ class TxnRequest(protobuf.Message):
             protobuf.write_blob(out, 6, self.session)
         if len(self.turn):
             protobuf.write_blob(out, 7, self.turn)
+        for seen_item in self.seen:
+            protobuf.write_blob(out, 8, seen_item.encode())
         return out.getvalue()
 
     @staticmethod
@@ -4299,6 +4304,8 @@ class TxnRequest(protobuf.Message):
                 decoded.session = reader.blob()
             elif tag == 58:
                 decoded.turn = reader.blob()
+            elif tag == 66:
+                decoded.seen.append(SessionPosition.read(reader, reader.enter()))
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -5201,6 +5208,7 @@ class EventualWrite(protobuf.Message):
         "increment",
         "is_pinned",
         "keep_ttl",
+        "kept_ttl_ms",
         "key",
         "node",
         "place",
@@ -5240,6 +5248,7 @@ class EventualWrite(protobuf.Message):
         is_pinned: bool = False,
         waited_ms: int = 0,
         place: int = 0,
+        kept_ttl_ms: int = 0,
     ) -> None:
         self.node = node
         self.incarnation = incarnation
@@ -5262,6 +5271,7 @@ class EventualWrite(protobuf.Message):
         self.is_pinned = is_pinned
         self.waited_ms = waited_ms
         self.place = place
+        self.kept_ttl_ms = kept_ttl_ms
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -5307,6 +5317,8 @@ class EventualWrite(protobuf.Message):
             protobuf.write_uint64(out, 20, self.waited_ms)
         if self.place:
             protobuf.write_uint64(out, 21, self.place)
+        if self.kept_ttl_ms:
+            protobuf.write_uint64(out, 22, self.kept_ttl_ms)
         return out.getvalue()
 
     @staticmethod
@@ -5366,6 +5378,8 @@ class EventualWrite(protobuf.Message):
                 decoded.waited_ms = reader.uint64()
             elif tag == 168:
                 decoded.place = reader.uint64()
+            elif tag == 176:
+                decoded.kept_ttl_ms = reader.uint64()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -6217,21 +6231,12 @@ class ExpireCommand(protobuf.Message):
 class DeletePrefixCommand(protobuf.Message):
     """The message `kvapi.v1.DeletePrefixCommand`."""
 
-    __slots__ = ("after", "limit", "prefix", "start")
-    AFTER_FIELD: Final = 4
+    __slots__ = ("limit", "prefix", "start")
 
-    def __init__(
-        self,
-        *,
-        prefix: bytes = b"",
-        start: bytes = b"",
-        limit: int = 0,
-        after: list[OriginPosition] | None = None,
-    ) -> None:
+    def __init__(self, *, prefix: bytes = b"", start: bytes = b"", limit: int = 0) -> None:
         self.prefix = prefix
         self.start = start
         self.limit = limit
-        self.after: list[OriginPosition] = [] if after is None else after
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -6241,8 +6246,6 @@ class DeletePrefixCommand(protobuf.Message):
             protobuf.write_blob(out, 2, self.start)
         if self.limit:
             protobuf.write_uint32(out, 3, self.limit)
-        for after_item in self.after:
-            protobuf.write_blob(out, 4, after_item.encode())
         return out.getvalue()
 
     @staticmethod
@@ -6266,8 +6269,6 @@ class DeletePrefixCommand(protobuf.Message):
                 decoded.start = reader.blob()
             elif tag == 24:
                 decoded.limit = reader.uint32()
-            elif tag == 34:
-                decoded.after.append(OriginPosition.read(reader, reader.enter()))
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -7617,6 +7618,7 @@ class Command(protobuf.Message):
     """The message `kvapi.v1.Command`."""
 
     __slots__ = (
+        "after",
         "age_ms",
         "begins_history",
         "cluster",
@@ -7664,6 +7666,7 @@ class Command(protobuf.Message):
     DELETE_PREFIX_FIELD: Final = 23
     KEYSPACE_FIELD: Final = 24
     KEYSPACE_COLLECT_FIELD: Final = 25
+    AFTER_FIELD: Final = 27
     KEYSPACE_STEP_FIELD: Final = 40
 
     def __init__(
@@ -7694,6 +7697,7 @@ class Command(protobuf.Message):
         keyspace: KeyspaceRequest | None = None,
         keyspace_collect: KeyspaceCollectCommand | None = None,
         space_allowance: int = 0,
+        after: list[OriginPosition] | None = None,
         keyspace_step: KeyspaceStepCommand | None = None,
     ) -> None:
         self.hlc = hlc
@@ -7721,6 +7725,7 @@ class Command(protobuf.Message):
         self.keyspace = keyspace
         self.keyspace_collect = keyspace_collect
         self.space_allowance = space_allowance
+        self.after: list[OriginPosition] = [] if after is None else after
         self.keyspace_step = keyspace_step
 
     @property
@@ -7820,6 +7825,8 @@ class Command(protobuf.Message):
             protobuf.write_blob(out, 25, self.keyspace_collect.encode())
         if self.space_allowance:
             protobuf.write_uint64(out, 26, self.space_allowance)
+        for after_item in self.after:
+            protobuf.write_blob(out, 27, after_item.encode())
         if self.keyspace_step is not None:
             protobuf.write_blob(out, 40, self.keyspace_step.encode())
         return out.getvalue()
@@ -7909,6 +7916,8 @@ class Command(protobuf.Message):
                 decoded.keyspace_collect = KeyspaceCollectCommand.read(reader, reader.enter())
             elif tag == 208:
                 decoded.space_allowance = reader.uint64()
+            elif tag == 218:
+                decoded.after.append(OriginPosition.read(reader, reader.enter()))
             elif tag == 322 and not has_operation:
                 has_operation = True
                 decoded.keyspace_step = KeyspaceStepCommand.read(reader, reader.enter())
@@ -8295,8 +8304,9 @@ class ReadIndexResponse(protobuf.Message):
 class WriteOrder(protobuf.Message):
     """The message `kvapi.v1.WriteOrder`."""
 
-    __slots__ = ("overtaken", "overtaken_at", "place", "seen", "sequence")
+    __slots__ = ("overtaken", "overtaken_at", "place", "replaced", "seen", "sequence")
     OVERTAKEN_FIELD: Final = 4
+    REPLACED_FIELD: Final = 6
 
     def __init__(
         self,
@@ -8306,12 +8316,14 @@ class WriteOrder(protobuf.Message):
         seen: int = 0,
         overtaken: list[OriginPosition] | None = None,
         overtaken_at: int = 0,
+        replaced: list[OriginPosition] | None = None,
     ) -> None:
         self.sequence = sequence
         self.place = place
         self.seen = seen
         self.overtaken: list[OriginPosition] = [] if overtaken is None else overtaken
         self.overtaken_at = overtaken_at
+        self.replaced: list[OriginPosition] = [] if replaced is None else replaced
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -8325,6 +8337,8 @@ class WriteOrder(protobuf.Message):
             protobuf.write_blob(out, 4, overtaken_item.encode())
         if self.overtaken_at:
             protobuf.write_uint64(out, 5, self.overtaken_at)
+        for replaced_item in self.replaced:
+            protobuf.write_blob(out, 6, replaced_item.encode())
         return out.getvalue()
 
     @staticmethod
@@ -8352,6 +8366,8 @@ class WriteOrder(protobuf.Message):
                 decoded.overtaken.append(OriginPosition.read(reader, reader.enter()))
             elif tag == 40:
                 decoded.overtaken_at = reader.uint64()
+            elif tag == 50:
+                decoded.replaced.append(OriginPosition.read(reader, reader.enter()))
             else:
                 raise UnusualEncoding
         reader.leave(end)

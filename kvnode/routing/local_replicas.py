@@ -22,6 +22,7 @@ from kvnode.errors import (
     Overloaded,
 )
 from kvnode.observability.stages import ACK_WAIT, ADMISSION, READ_INDEX, REPLY, SESSION_WAIT
+from kvnode.protocol.eventual.seen import Vector
 from kvnode.routing import session
 from kvnode.routing.proposer import Proposer
 from kvnode.routing.read_index import ReadIndexes
@@ -33,7 +34,7 @@ from kvnode.runtime.timeouts import Timer, wait_for_change, wait_for_outcome
 from kvnode.runtime.waiters import resolve
 from kvnode.shard.replica import Replica
 from kvnode.shard.waiters import ShardWaiters
-from kvnode.types import Index, NodeName, Seconds, Shard
+from kvnode.types import Index, NodeName, Origin, Seconds, Shard
 
 OUTCOME_WAIT_MAX: Seconds = 0.7
 """The time that a stopping node waits for its proposals' outcomes. It is less than the grace period."""
@@ -172,13 +173,26 @@ class LocalReplicas(Subsystem):
         finally:
             future.cancel()
 
-    async def wait_for_own_writes(self, replicas: list[Replica], context: RequestContext) -> None:
-        """Give the eventual writes that these replicas have accepted a moment to be applied."""
+    def lacks_at_leader(self, replica: Replica, seen: Vector) -> bool:
+        """Return True if some of these eventual writes may still be on their way to the shard's leader."""
+        for latest in seen:
+            origin = Origin(latest.node, latest.incarnation)
+            if replica.is_leader:
+                has_arrived = session.has_write(replica, origin, latest.sequence)
+            else:
+                has_arrived = replica.machine.eventual.sequenced[origin] >= latest.sequence
+            is_on_its_way = not has_arrived and latest.node != replica.raft.leader
+            if is_on_its_way and (latest.node == self.me or self.is_responsive(latest.node)):
+                return True
+        return False
+
+    async def wait_for_arrival(self, seen: list[tuple[Replica, Vector]], context: RequestContext) -> None:
+        """Wait while `lacks_at_leader` is true, for at most the handoff time and half of the timeout."""
         context.timeline.enter(SESSION_WAIT)
         now = self._loop.time()
-        until = now + min(replicas[0].pending_writes.handoff_after, (context.deadline - now) / 2)
-        for replica, last in [(replica, replica.pending_writes.numbered) for replica in replicas]:
-            while replica.machine.eventual.sequenced[replica.me] < last and self._loop.time() < until:
+        for replica, writes in seen:
+            until = now + min(replica.pending_writes.handoff_after, (context.deadline - now) / 2)
+            while self.lacks_at_leader(replica, writes) and self._loop.time() < until:
                 future: asyncio.Future[None] = self._loop.create_future()
                 await wait_for_change(future, until, [replica.waiters], ShardWaiters.for_change)
         context.timeline.enter(ADMISSION)

@@ -17,7 +17,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, Generic, TypeVar
 
@@ -41,12 +41,13 @@ from kvnode.errors import (
 from kvnode.invariant import InvariantViolated
 from kvnode.observability.activity import Activity
 from kvnode.observability.stages import ADMISSION, DISK_READ, LEADER_WAIT, READ_INDEX, REPLY
+from kvnode.protocol.eventual.seen import Vector
 from kvnode.protocol.eventual.write import Ttl, Write
 from kvnode.protocol.waiter import Waiter
 from kvnode.routing.forwarder import Forwarder
 from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.routing.planner import Forward, Planner, Serve, WaitForLeader
-from kvnode.routing.proposer import Proposer, follows_pending
+from kvnode.routing.proposer import Proposer
 from kvnode.routing.read_index import ReadIndexes
 from kvnode.routing.responses import Responses
 from kvnode.routing.retries import Retries
@@ -261,22 +262,22 @@ class Operation(Expiring, Generic[R]):
         self.services.driver.hurry()  # A deferred entry may release the lock that this operation waits for.
         self._step = self.services.driver.loop.create_task(deliver(wait, partial(self.resume, then)))
 
-    def waits_for_pending(self, shards: Iterable[Shard], command_in: Callable[[Shard], Command]) -> bool:
+    def waits_for_pending(self, seen: dict[Shard, Vector]) -> bool:
         """Return False if a strong write may proceed. Otherwise wait briefly, and then call `advance`.
 
-        The write would overtake the eventual writes of its keys that this node has accepted as a follower.
+        A write that depends on the state must not overtake the eventual writes that its client has `seen`.
         """
-        behind: list[Replica] = []
-        for shard in shards:
-            replica = self.services.local.replicas.get(shard)
-            if replica is not None and replica.pending_writes.size and not replica.is_leader:
-                if follows_pending(replica, command_in(shard)):
-                    behind.append(replica)
+        local = self.services.local
+        behind: list[tuple[Replica, Vector]] = []
+        for shard, writes in seen.items():
+            replica = local.replicas.get(shard)
+            if replica is not None and local.lacks_at_leader(replica, writes):
+                behind.append((replica, writes))
         if self._has_waited_for_pending or not behind:
             return False
-        self.context.check_may_block("earlier eventual writes of its key")
+        self.context.check_may_block("its client's earlier eventual writes")
         self._has_waited_for_pending = True
-        self.wait(partial(self.services.local.wait_for_own_writes, behind, self.context))
+        self.wait(partial(local.wait_for_arrival, behind, self.context))
         return True
 
     def defer(self, kind: str, then: Callable[[None], None] | None = None) -> None:

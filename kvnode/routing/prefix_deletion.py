@@ -42,9 +42,9 @@ class DeletePrefixPage(StrongWrite):
             limit=services.proposer.deletes_per_entry_max(limits.DELETE_PREFIX_KEYS_MAX),
         )
         if not self._command.start:
-            client = next((position for position in request.seen if position.shard == shard), None)
-            seen = session.seen_by(request.session, client, shard, services.shard_map.generation)
-            self._command.after = session.preceding(seen, None).after
+            self.after = session.pending_seen(
+                request.session, request.seen, shard, services.shard_map.generation
+            )
 
     def locks_in(self, replica: Replica) -> Locks:
         """Return the locks on the page as it is now. The state machine checks them again."""
@@ -52,7 +52,7 @@ class DeletePrefixPage(StrongWrite):
 
     def command(self) -> Command:
         """Return a `DeletePrefixCommand`."""
-        return Command(delete_prefix=self._command, request=self._deletion.request)
+        return Command(delete_prefix=self._command, after=self.after, request=self._deletion.request)
 
     def response(self, replica: Replica, result: ApplyResult) -> Message:
         """Return a `DeletePrefixResponse`."""

@@ -175,7 +175,7 @@ class Proposer:
         if replica.machine.keyspaces.by_name and command.keyspace is None:
             copies += _check_keyspaces(replica, _native_writes(command))
             _check_unnamed_deletes(replica, command)
-        if replica.pending_writes.size and follows_pending(replica, command):
+        if replica.pending_writes.size and _follows_pending(replica, command):
             replica.sequence_now(self.driver.time())
             self.driver.wake(replica.shard)
         command.hlc = self._clock()
@@ -253,7 +253,7 @@ class Proposer:
         # The session token is untrusted input, so clamp its timestamp to now + the maximum clock skew.
         above = min(seen.hlc, self._clock() + (rules.CLOCK_SKEW_MS_MAX << 16)) if seen else 0
         timeline.enter(WAL_QUEUE)
-        preceding = session.preceding(seen, replica.me)
+        preceding = session.preceding(seen, self._me)
         replica.accept(key, change, above, waiter, now, timeline.traceparent, ttl, preceding, acks > 1)
         self.driver.wake(replica.shard)
 
@@ -324,7 +324,7 @@ def _admit_lease(replica: Replica, command: Command) -> None:
         limits.admit(total, limit, "leases are active or may be in flight", shard=replica.shard)
 
 
-def follows_pending(replica: Replica, command: Command) -> bool:
+def _follows_pending(replica: Replica, command: Command) -> bool:
     """Return True if the command uses a key with pending eventual writes, which should take effect first."""
     part = part_of(command)
     if part is None:

@@ -156,10 +156,11 @@ def is_served_by(replica: Replica, seen: SessionPosition | None) -> bool:
         return True
     if replica.applied < seen.revision:
         return False
-    return all(_has(replica, Origin(o.node, o.incarnation), o.sequence) for o in seen.origins)
+    return all(has_write(replica, Origin(o.node, o.incarnation), o.sequence) for o in seen.origins)
 
 
-def _has(replica: Replica, origin: Origin, sequence: int) -> bool:
+def has_write(replica: Replica, origin: Origin, sequence: int) -> bool:
+    """Return True if reads of the replica reflect the origin's writes up to `sequence`."""
     sequenced = replica.machine.eventual.sequenced
     return sequenced.reflects(origin, sequence) or replica.pending_writes.reflects(
         origin, max(sequence, sequenced.needed(origin))
@@ -170,7 +171,7 @@ def departed_origin(replica: Replica, seen: SessionPosition | None, shard_map: S
     """Return a former member whose write the session has seen and the replica lacks, or an empty string."""
     for each in [] if seen is None else seen.origins:
         is_member = each.node in shard_map.members or each.node in replica.raft.configuration.replicas
-        if not is_member and not _has(replica, Origin(each.node, each.incarnation), each.sequence):
+        if not is_member and not has_write(replica, Origin(each.node, each.incarnation), each.sequence):
             return each.node
     return ""
 
@@ -198,8 +199,14 @@ def seen_by(
     return client if own is None else _merge_positions([own, client])
 
 
-def preceding(seen: SessionPosition | None, me: Origin | None) -> Seen:
-    """Return what precedes the write of a client at this position, apart from the writes of origin `me`.
+def pending_seen(token: bytes, client: list[SessionPosition], shard: Shard, generation: int) -> Vector:
+    """Return the eventual writes that the client of a strong write has seen in a shard."""
+    position = next((each for each in client[: limits.SHARDS_MAX] if each.shard == shard), None)
+    return preceding(seen_by(token, position, shard, generation)).after
+
+
+def preceding(seen: SessionPosition | None, me: NodeName = "") -> Seen:
+    """Return what precedes the write of a client at this position, apart from the writes of node `me`.
 
     The position is untrusted input. A forged one affects only the key that the client may write anyway.
     """
@@ -207,10 +214,9 @@ def preceding(seen: SessionPosition | None, me: Origin | None) -> Seen:
         return NOTHING_SEEN
     after: Vector = []
     for each in seen.origins:
-        origin = Origin(each.node, each.incarnation)
-        if origin != me and 0 < len(each.node) <= limits.MEMBER_NAME_SIZE_MAX:
-            after = including(after, origin, each.sequence)
-    return Seen(min(max(seen.revision, seen.voted), NUMBER_MAX), after)
+        if each.node != me and 0 < len(each.node) <= limits.MEMBER_NAME_SIZE_MAX:
+            after = including(after, Origin(each.node, each.incarnation), each.sequence)
+    return Seen(min(seen.revision, NUMBER_MAX), after)
 
 
 def advance(

@@ -8,6 +8,7 @@ from kvnode.codec.messages import (
     BatchOperation,
     BatchResult,
     Command,
+    Compare,
     DeleteCommand,
     DeleteRequest,
     DeleteResponse,
@@ -19,23 +20,26 @@ from kvnode.codec.messages import (
     PutResponse,
     RequestId,
     Served,
+    SessionPosition,
     TransactCommand,
     TransactionPart,
     TxnResponse,
 )
 from kvnode.codec.protobuf import Message
 from kvnode.errors import InvalidRequest, KvnodeError
+from kvnode.protocol.eventual.seen import NOTHING_SEEN
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
 from kvnode.routing.operation import Operation, Services
-from kvnode.routing.planner import Forward, Serve, WaitForLeader
+from kvnode.routing.planner import Forward, Serve, WaitForLeader, WaitForLock
 from kvnode.routing.responses import add_text
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.apply_result import ApplyResult
 from kvnode.shard.client_sessions import TxnResult, WriteResult
 from kvnode.shard.counters import number_of
 from kvnode.shard.evaluate import keeps_ttl
+from kvnode.shard.read import stored_ttl_ms
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import DATA, RowSet
 from kvnode.shard.row_spans import rows_of
@@ -67,6 +71,14 @@ class StrongWrite(Operation[bytes]):
         self._request = request
         self._shard = shard
         self._priority: Txn | None = None
+        self.after = NOTHING_SEEN.after
+        """The eventual writes that the client has seen. The entry either replaces them or waits for them."""
+
+    def set_after(self, token: bytes, seen: SessionPosition | None) -> None:
+        """Set `after` from the fields `session` and `seen` of a request for one key."""
+        if seen is not None or len(token):
+            generation = self.services.shard_map.generation
+            self.after = session.preceding(session.seen_by(token, seen, self._shard, generation)).after
 
     def locks_in(self, replica: Replica) -> Locks:
         """Return the locks that must be free."""
@@ -88,11 +100,12 @@ class StrongWrite(Operation[bytes]):
         if self.services.prefetcher.is_cold and self.waits_for_disk(self._rows_at_leader()):
             return
         plan = self.services.planner.plan_write(self._shard, self.locks_in)
+        if self.after and isinstance(plan, (Serve, WaitForLock)) and not self.command().after:
+            if self.waits_for_pending({self._shard: self.after}):
+                return
         if isinstance(plan, Serve):
             self.propose(plan.replica, self.command())
         elif isinstance(plan, Forward):
-            if self.waits_for_pending([self._shard], self._command_in):
-                return
             self.forward(
                 self._shard, plan.to, self._method, self._request.encode(), self.on_forwarded, is_write=True
             )
@@ -104,9 +117,6 @@ class StrongWrite(Operation[bytes]):
             self._priority = self._priority or locks.new_priority()
             until_free = partial(locks.until_free, plan.replica, plan.wanted, self.context, self._priority)
             self.wait(until_free, partial(self._on_turn, plan.replica))
-
-    def _command_in(self, _: Shard) -> Command:
-        return self.command()
 
     def _rows_at_leader(self) -> dict[Shard, RowSet]:
         """Return the entry's rows. Loading them first keeps the entry from delaying those behind it."""
@@ -149,6 +159,7 @@ class Put(StrongWrite):
             services, context, "Put", request, services.shard_map.shard_of(request.key), request.request
         )
         self._put = request
+        self.set_after(request.session, request.seen)
 
     def locks_in(self, replica: Replica) -> Locks:
         """Return the lock on the key, which for a sequential put is its probable full name."""
@@ -167,7 +178,8 @@ class Put(StrongWrite):
             sequential=request.sequential,
             keep_ttl=request.keep_ttl,
         )
-        return Command(put=put, request=request.request)
+        is_blind = request.if_revision is None and not request.keep_ttl
+        return Command(put=put, after=self.after if is_blind else [], request=request.request)
 
     def response(self, replica: Replica, result: ApplyResult) -> Message:
         """Return a `PutResponse`."""
@@ -189,6 +201,7 @@ class Delete(StrongWrite):
             services, context, "Delete", request, services.shard_map.shard_of(request.key), request.request
         )
         self._delete = request
+        self.set_after(request.session, request.seen)
 
     def locks_in(self, replica: Replica) -> Locks:
         """Return the lock on the key."""
@@ -198,7 +211,9 @@ class Delete(StrongWrite):
         """Return a `DeleteCommand`."""
         request = self._delete
         delete = DeleteCommand(key=request.key, if_revision=request.if_revision)
-        return Command(delete=delete, request=request.request)
+        return Command(
+            delete=delete, after=self.after if request.if_revision is None else [], request=request.request
+        )
 
     def response(self, replica: Replica, result: ApplyResult) -> Message:
         """Return a `DeleteResponse`."""
@@ -240,11 +255,18 @@ class GetAndDelete(Delete):
         """Return a `TransactCommand`."""
         key = self._delete.key
         branch = [BatchOperation(get=GetRequest(key=key)), BatchOperation(delete=DeleteRequest(key=key))]
-        return _transact(branch, self._delete.request)
+        # A pop that finds nothing writes nothing. A tombstone would supersede a put that is on its way.
+        part = TransactionPart(compare=[Compare(key=key, exists=True)], then=branch)
+        return Command(transact=TransactCommand(part=part), request=self._delete.request)
 
     def response(self, replica: Replica, result: ApplyResult) -> Message:
         """Return a `DeleteResponse`."""
         request = self._delete
+        outcome = TxnResponse.decode(result.response) if isinstance(result, TxnResult) else TxnResponse()
+        if outcome.read_at and not (outcome.succeeded or outcome.results):
+            revision = outcome.read_at[0].revision
+            served = self.services.responses.served(replica, STRONG, request.session, revision)
+            return DeleteResponse(revision=revision, served=served)
         read, deleted = _results(result, 2)
         previous = read.get
         response = deleted.delete
@@ -266,6 +288,7 @@ class Increment(StrongWrite):
             services, context, "Increment", request, services.shard_map.shard_of(request.key), request.request
         )
         self._increment = request
+        self.set_after(request.session, request.seen)
 
     def locks_in(self, replica: Replica) -> Locks:
         """Return the lock on the key."""
@@ -371,6 +394,8 @@ class EventualWrite(Operation[bytes]):
         seen = session.seen_by(request.session, request.seen, shard, self.services.shard_map.generation)
         if isinstance(request, IncrementRequest):
             number_of(request.key, replica.machine.rows.version(request.key))  # This raises `NotANumber`.
+        if ttl.keep and not ttl.ttl_ms:
+            ttl = Ttl(0, True, stored_ttl_ms(replica, request.key))
         self.accept_eventual(replica, request.key, change, request.acks, seen, ttl)
 
     def on_accepted(self, replica: Replica, write: Write) -> None:

@@ -11,7 +11,7 @@ from kvnode import limits, rules
 from kvnode.codec.messages import WriteOrder
 from kvnode.errors import CorruptRow
 from kvnode.invariant import invariant
-from kvnode.protocol.eventual.conflict import HORIZON, NOT_A_NUMBER, Register, Superseded
+from kvnode.protocol.eventual.conflict import HORIZON, NOT_A_NUMBER, Register, Superseded, note_replaced
 from kvnode.protocol.eventual.seen import Seen, Vector, union
 from kvnode.protocol.eventual.watermarks import Watermarks
 from kvnode.protocol.eventual.write import Write, decode_write
@@ -23,7 +23,7 @@ from kvnode.shard.counters import changed
 from kvnode.shard.event_buffer import Source
 from kvnode.shard.quarantine import Quarantine
 from kvnode.shard.row_layout import SUPERSEDED, WAITING, after_prefix
-from kvnode.shard.row_writer import RowWriter
+from kvnode.shard.row_writer import RowWriter, inherited_order
 from kvnode.shard.rows import Rows
 from kvnode.shard.superseded import Settled, SupersededRecord, decode_superseded, encode_superseded
 from kvnode.shard.tombstone_archive import TombstoneArchive
@@ -84,16 +84,27 @@ class EventualWrites:
     def on_prefix_deleted(self, index: Index, prefix: bytes, seen: Vector) -> None:
         """Make the deletion of a prefix supersede the writes that it has seen and that are still pending."""
         archive = self._rows.archive
-        if any(self._may_be_pending(Origin(each.node, each.incarnation), each.sequence) for each in seen):
+        if self._may_be_pending(seen):
             earlier = archive.get_prefix(prefix)
             overtaken = seen if earlier is None else union(WriteOrder.decode(earlier.order).overtaken, seen)
             order = WriteOrder(overtaken=overtaken).encode()
             archive.put_prefix(prefix, Version(None, revision=index, order=order))
             self._writer.mix(prefix + order)
 
-    def _may_be_pending(self, origin: Origin, sequence: int) -> bool:
-        """Return True if this write, or one of an earlier incarnation of its node, may lack an entry."""
-        return self.sequenced[origin] < sequence or self.sequenced.has_before(origin)
+    def order_after(self, index: Index, old: Version | None, seen: Vector) -> bytes | None:
+        """Return the `Version.order` of an unconditional strong write, or None for the default."""
+        if not self._may_be_pending(seen):
+            return None
+        order = WriteOrder.decode(inherited_order(old))
+        note_replaced(order, seen, index)
+        return order.encode()
+
+    def _may_be_pending(self, seen: Vector) -> bool:
+        for latest in seen:
+            origin = Origin(latest.node, latest.incarnation)
+            if self.sequenced[origin] < latest.sequence or self.sequenced.has_before(origin):
+                return True
+        return False
 
     def sequence_all(self, index: Index, term: Term, now: Hlc, writes: list[Write]) -> Sequenced:
         """Sequence the writes of one entry. This modifies them."""
@@ -144,6 +155,10 @@ class EventualWrites:
         # Clamp a timestamp from a fast clock to the leader's time plus the maximum clock skew.
         hlc = min(write.hlc, now + (rules.CLOCK_SKEW_MS_MAX << 16))
         value = changed(old, write.change)
+        written = max(register.strong_index, register.order.place)
+        if write.kept_ttl_ms and written <= write.base and write.seen.committed < register.revision:
+            # Only an expiry that the write has not seen can have removed the TTL to keep.
+            write.ttl_ms = write.kept_ttl_ms
         lost: Superseded | None
         if write.adds and value is None:
             lost = Superseded(NOT_A_NUMBER, register.revision)
@@ -225,10 +240,17 @@ class EventualWrites:
 def register_of(key: bytes, version: Version | None, archive: TombstoneArchive) -> Register:
     """Return the register of a key, given its version or archived tombstone if it has one."""
     order = WriteOrder() if version is None else WriteOrder.decode(version.order)
+    # A strong write that creates a key does not look into the archive, so it inherits nothing from there.
+    earlier = None if version is None else archive.get(key)
+    if earlier is not None:
+        deleted = WriteOrder.decode(earlier.order)
+        note_replaced(order, deleted.replaced, deleted.overtaken_at)
     for prefix in archive.prefixes_of(key):
         deletion = archive.get_prefix(prefix)
         if deletion is not None:
-            order.overtaken = union(order.overtaken, WriteOrder.decode(deletion.order).overtaken)
+            seen = WriteOrder.decode(deletion.order).overtaken
+            order.overtaken = union(order.overtaken, seen)
+            order.replaced = union(order.replaced, seen)
             order.overtaken_at = max(order.overtaken_at, deletion.revision)
     if version is None:  # Any forgotten tombstone may have been that of this key.
         return Register(0, Origin("", 0), 0, archive.forgotten, order)

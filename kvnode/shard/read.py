@@ -53,46 +53,70 @@ def visible_version(
 def _stored(replica: Replica, version: Version, tentative: bool) -> VisibleVersion:
     if not (version.expires or version.lease):
         return VisibleVersion(version, None)
-    expiry = replica.machine.expiry
-    lease_time_ms = replica.lease_time_ms()
-    # A lease has no certain end, because its holder may be renewing it elsewhere.
-    if tentative and version.expires:
-        reached_ms = replica.lease_time_estimate.read(version.effective_index, replica.monotonic())
-        if reached_ms >= version.expires and reached_ms > expiry.lease_time_ms:
-            return VisibleVersion(Version(None, hlc=version.hlc), None)
-        lease_time_ms = max(lease_time_ms, reached_ms)
-    return VisibleVersion(version, None, expiry.left_ms(version, lease_time_ms))
+    left_ms = _certain_ttl_ms(replica, version) if tentative else None
+    if left_ms is not None and left_ms < 0:
+        return VisibleVersion(Version(None, hlc=version.hlc), None)
+    ttl_ms = replica.machine.expiry.left_ms(version, replica.lease_time_ms()) or 0
+    return VisibleVersion(version, None, ttl_ms if left_ms is None else min(ttl_ms, left_ms))
+
+
+def _certain_ttl_ms(replica: Replica, version: Version) -> int | None:
+    """Return an upper bound on the remaining TTL, which is negative only if the log is stalled.
+
+    A lease has no such bound, because its holder may be renewing it elsewhere.
+    """
+    if not version.expires:
+        return None
+    applied_ms = replica.machine.expiry.lease_time_ms
+    reached_ms = replica.lease_time_estimate.read(version.effective_index, replica.monotonic())
+    return (
+        version.expires - 1 - reached_ms
+        if reached_ms > applied_ms
+        else max(0, version.expires - 1 - applied_ms)
+    )
+
+
+def stored_ttl_ms(replica: Replica, key: bytes) -> int:
+    """Return the remaining TTL of a key without its pending writes, or 0 if it has none or has expired."""
+    version = replica.machine.rows.version(key)
+    ttl_ms = None if version is None else _stored(replica, version, True).ttl_ms
+    return 0 if ttl_ms is None else ttl_ms + 1
 
 
 def _overlay(
-    replica: Replica, key: bytes, version: Version | None, visible: VisibleVersion | None
+    replica: Replica, key: bytes, version: Version | None, stored: VisibleVersion | None
 ) -> VisibleVersion | None:
+    """Replay the key's pending writes on its stored version, each at the time at which it was accepted."""
     # Blocked writes are in the log but have no effect yet, so they are overlaid like pending writes.
-    writes = replica.machine.eventual.blocked.at_key(key)
+    writes = [(write, write.waited_ms) for write in replica.machine.eventual.blocked.at_key(key)]
     if replica.pending_writes.count_at_key(key):
         pending = replica.pending_writes.at_key(key, replica.monotonic())
-        writes = writes + sorted(pending, key=lambda w: (w.hlc, w.origin))
+        writes += sorted(pending, key=lambda each: (each[0].hlc, each[0].origin))
     if not writes:
-        return visible
+        return stored
     replica.machine.meter.total += len(writes)
     archive = replica.machine.rows.archive
     register = register_of(key, archive.get(key) if version is None else version, archive)
+    left_ms: int | None = None
+    if version is not None and stored is not None:
+        left_ms = _certain_ttl_ms(replica, version) if stored.ttl_ms is None else stored.ttl_ms
     sources: dict[Origin, int] = {}
-    for write in writes:
-        value = changed(visible.version if visible else None, write.change)
+    for write, age_ms in writes:
+        had_expired = left_ms is not None and left_ms + age_ms < 0
+        value = changed(None if had_expired else version, write.change)
         if write.adds and value is None:
             continue
         place = write.place or _NOT_IN_LOG
-        if register.add(write, place, replica.raft.term, write.hlc, archive.forgotten) is not None:
-            continue
-        sources[write.origin] = write.sequence
-        ttl_ms = visible.ttl_ms if visible and write.keep_ttl else None
-        if ttl_ms is None:
-            ttl_ms = write.ttl_left_ms
-            if ttl_ms == 0:
-                value = None
-        visible = VisibleVersion(Version(value, hlc=write.hlc), sources, None if value is None else ttl_ms)
-    return visible
+        if register.add(write, place, replica.raft.term, write.hlc, archive.forgotten) is None:
+            sources[write.origin] = write.sequence
+            version = Version(value, hlc=write.hlc)
+            if had_expired or left_ms is None or not write.keep_ttl:
+                left_ms = write.ttl_ms - age_ms if write.ttl_ms else None
+    if version is None or not sources:
+        return stored
+    if left_ms is not None and left_ms < 0:
+        return VisibleVersion(Version(None, hlc=version.hlc), sources)
+    return VisibleVersion(version, sources, left_ms)
 
 
 def _has_value(visible: VisibleVersion | None) -> bool:

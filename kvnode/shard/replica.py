@@ -481,7 +481,10 @@ class Replica:
     def on_durable(self, mark: DurablePosition, now: Seconds) -> None:
         """Record that the writes of a `Ready` are durable."""
         for node, incarnation, sequence in mark.eventual:
-            self.pending_writes.on_durable(Origin(node, incarnation), sequence)
+            origin = Origin(node, incarnation)
+            if origin == self.me and not self.is_leader:
+                self.pending_writes.on_received(sequence, self.raft.log.last_index, self.raft.log.last_term)
+            self.pending_writes.on_durable(origin, sequence)
             self._has_new_pending = True
         self.raft.on_durable(mark.index, mark.term, mark.hard_term, now)
 
@@ -528,6 +531,8 @@ class Replica:
         """Restore the pending eventual writes found on disk at startup. They may be in any order."""
         for write in sorted(writes, key=lambda w: (w.origin, w.sequence)):
             self.pending_writes.restore(write, self.machine.eventual.sequenced[write.origin], now)
+        # The WAL still has the writes that were coalesced since the last flush.
+        self.pending_writes.coalesce(now + self.pending_writes.handoff_after)
 
     def mark_recovered_entries(self, mark: MarkEntry) -> None:
         """Pass the entries that are in the log now to `mark` while they are being applied."""
@@ -663,18 +668,16 @@ class Replica:
 
     def sequence_now(self, now: Seconds) -> None:
         """On the leader, propose the pending eventual writes without waiting for more of them."""
-        self._sequencer.due = now
-        self.may_sequence = True  # The work counts toward the budget of requests.
-        self._sequence(now)
+        self._sequence(now, is_urgent=True)
 
-    def _sequence(self, now: Seconds) -> bool:
+    def _sequence(self, now: Seconds, is_urgent: bool = False) -> bool:
         """Propose pending eventual writes. Return True if more may be due than this call had a budget for."""
         meter = self.machine.meter
-        work_end = meter.total + (rules.APPLY_WORK_MAX if self.may_sequence else 0)
+        work_end = meter.total + (rules.APPLY_WORK_MAX if self.may_sequence or is_urgent else 0)
         while self.takes_proposals:
             if meter.total >= work_end and self.pending_writes.size:
                 return True
-            writes = self._sequencer.next(now, self.room)
+            writes = self._sequencer.next(now, self.room, is_urgent)
             if not writes:
                 break
             meter.total += rules.WRITE_COST * len(writes)

@@ -10,7 +10,7 @@ from typing import Final
 import xxhash
 
 from kvnode import rules
-from kvnode.codec.messages import CollectCommand
+from kvnode.codec.messages import CollectCommand, WriteOrder
 from kvnode.shard.budget import Budget, write_cost
 from kvnode.shard.evaluate import Write as StrongWrite
 from kvnode.shard.event_buffer import EventBuffer
@@ -23,6 +23,18 @@ from kvnode.types import Hlc, Index
 
 _U64: Final = struct.Struct(">Q")
 _hash: Final[Callable[[bytes, int], int]] = xxhash.xxh3_64_intdigest
+
+
+def inherited_order(old: Version | None) -> bytes:
+    """Return the part of a version's `order` that still matters after a strong write."""
+    if old is None or not len(old.order):
+        return b""
+    order = WriteOrder.decode(old.order)
+    return (
+        WriteOrder(replaced=order.replaced, overtaken_at=order.overtaken_at).encode()
+        if order.replaced
+        else b""
+    )
 
 
 class RowWriter:
@@ -63,6 +75,7 @@ class RowWriter:
         *,
         revision: Index,
         hlc: Hlc,
+        order: bytes | None = None,
     ) -> None:
         """Apply a strong write. It takes effect at the current entry, even if `revision` is earlier."""
         # Deleting a missing key also leaves a tombstone, so that an eventual write that has not seen the
@@ -72,7 +85,15 @@ class RowWriter:
         expires, lease = lifetime
         place = self._rows.index
         self.write(
-            key, value, old, revision=revision, hlc=hlc, strong_index=place, expires=expires, lease=lease
+            key,
+            value,
+            old,
+            revision=revision,
+            hlc=hlc,
+            strong_index=place,
+            expires=expires,
+            lease=lease,
+            order=inherited_order(old) if order is None else order,
         )
 
     def write_all(self, writes: list[StrongWrite], *, revision: Index, hlc: Hlc) -> None:

@@ -62,15 +62,18 @@ class Sequencer:
         """An upper estimate of the size of the entries in flight."""
         return int(sum(self._in_flight) * limits.SEQUENCE_ENTRY_SIZE_BYTES_MAX)
 
-    def next(self, now: Seconds, room: Room | None = None) -> list[Write]:
-        """Return the writes of the next entry, or none if no entry is due or `room` has no space for one."""
+    def next(self, now: Seconds, room: Room | None = None, is_urgent: bool = False) -> list[Write]:
+        """Return the writes of the next entry, or none if no entry is due or `room` has no space for one.
+
+        If `is_urgent` is set, the entry does not wait for further writes.
+        """
         if not (self._is_running and self._pending.size and self._pending.has_unproposed):
             self.due = None
             return []
         if self.due is None:
             self.due = now + self._gather_for
         waiting = self._machine.eventual.blocked
-        if now < self.due:
+        if now < self.due and not is_urgent:
             return []
         if (
             sum(self._in_flight) + 1 > limits.SEQUENCE_ENTRIES_IN_FLIGHT_MAX
@@ -88,6 +91,7 @@ class Sequencer:
             room_bytes,
             self._work_of,
             now,
+            is_urgent,
         )
         if writes:
             if room is not None:

@@ -40,6 +40,7 @@ from kvnode.errors import (
     PermissionDenied,
 )
 from kvnode.invariant import InvariantViolated, invariant
+from kvnode.protocol.eventual.seen import Vector
 from kvnode.protocol.eventual.watermarks import Watermarks, decode_watermarks
 from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.two_phase_commit.locks import Locks
@@ -254,9 +255,10 @@ class StateMachine:
         self.events.source = Source(cause, "", command.traceparent, writer)
         now = command.hlc
         if command.put is not None:
-            return self._on_put(index, now, command.put)
+            return self._on_put(index, now, command.after, command.put)
         if command.delete is not None:
-            return self._put_or_delete_key(index, now, command.delete.key, None, command.delete.if_revision)
+            delete = command.delete
+            return self._put_or_delete_key(index, now, command.after, delete.key, None, delete.if_revision)
         if command.sequence is not None:
             writes = [write_of(write) for write in command.sequence.writes]
             return self.eventual.sequence_all(index, self._term, now, writes)
@@ -275,7 +277,7 @@ class StateMachine:
         if command.expire is not None:
             return self._leases.on_expire(index, command.expire)
         if command.delete_prefix is not None:
-            return self._on_delete_prefix(index, now, command.delete_prefix)
+            return self._on_delete_prefix(index, now, command.after, command.delete_prefix)
         if command.keyspace is not None:
             return self._on_keyspace(index, now, command.keyspace, command.request)
         return self._execute_maintenance(index, command)
@@ -312,7 +314,9 @@ class StateMachine:
 
     # ---- strong writes -------------------------------------------------------------------------------------
 
-    def _on_put(self, index: Index, now: Hlc, put: PutCommand) -> WriteResult | KvnodeError | Locked:
+    def _on_put(
+        self, index: Index, now: Hlc, after: Vector, put: PutCommand
+    ) -> WriteResult | KvnodeError | Locked:
         key = put.key
         if put.sequential:
             try:
@@ -320,7 +324,7 @@ class StateMachine:
             except InvalidRequest as error:
                 return error
         result = self._put_or_delete_key(
-            index, now, key, put.value, put.if_revision, put.ttl_ms, put.lease, put.keep_ttl
+            index, now, after, key, put.value, put.if_revision, put.ttl_ms, put.lease, put.keep_ttl
         )
         if put.sequential and isinstance(result, WriteResult):
             result.sequence_offset = self.sequences.offset
@@ -330,6 +334,7 @@ class StateMachine:
         self,
         index: Index,
         hlc: Hlc,
+        after: Vector,
         key: bytes,
         value: bytes | None,
         expected: Index | None,
@@ -351,17 +356,20 @@ class StateMachine:
         except LeaseEnded as ended:
             return ended
         lifetime = self.expiry.lifetime(ttl_ms, lease, old if keep_ttl else None)
-        self._writer.write_strong(key, value, old, lifetime, revision=index, hlc=hlc)
+        order = self.eventual.order_after(index, old, after) if after else None
+        self._writer.write_strong(key, value, old, lifetime, revision=index, hlc=hlc, order=order)
         return WriteResult(index, existed)
 
-    def _on_delete_prefix(self, index: Index, now: Hlc, command: DeletePrefixCommand) -> TxnResult | Locked:
+    def _on_delete_prefix(
+        self, index: Index, now: Hlc, after: Vector, command: DeletePrefixCommand
+    ) -> TxnResult | Locked:
         """Delete one page of keys. The result has the form of a range, so that it is stored for retries."""
         page = PrefixPage(self.rows, command)
         if self.transactions.locks and (locked := self.transactions.blocking(page.locks)) is not None:
             return locked
         for key, old in page.versions.items():
             self._writer.write_strong(key, None, old, (0, 0), revision=index, hlc=now)
-        self.eventual.on_prefix_deleted(index, command.prefix, command.after)
+        self.eventual.on_prefix_deleted(index, command.prefix, after)
         deleted = RangeResponse(count=len(page.versions), next_page_token=page.next_start)
         return TxnResult(TxnResponse(results=[BatchResult(range=deleted)]).encode())
 

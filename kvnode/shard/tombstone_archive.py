@@ -79,7 +79,7 @@ class TombstoneArchive:
             )
 
     def get(self, key: bytes) -> Version | None:
-        """Return the last tombstone of a key that has no version, or None if none is remembered."""
+        """Return the last archived tombstone of a key, or None if none is remembered."""
         return self._get(archived_key(key)) if self.count else None
 
     def get_prefix(self, prefix: bytes) -> Version | None:

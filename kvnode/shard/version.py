@@ -78,7 +78,7 @@ class Version(Value):
         self.lease = lease
         """The lease that the key is attached to, or 0."""
         self.order = order
-        """An encoded `WriteOrder`, or empty if the key has had no eventual write since a strong one."""
+        """An encoded `WriteOrder`, which is empty unless eventual writes are involved."""
         self.keyspace_revision = 0
         """The keyspace's revision of the last write, or 0 if the key is not in a keyspace."""
         self.keyspace_create_revision = 0

@@ -9,6 +9,7 @@ from __future__ import annotations
 from kvnode.codec.messages import Command, TransactCommand, TransactionPart, TxnRequest, TxnResponse
 from kvnode.codec.protobuf import Message
 from kvnode.errors import InvalidRequest, KvnodeError
+from kvnode.protocol.eventual.seen import Vector
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing import session
 from kvnode.routing.operation import Operation, Services
@@ -62,11 +63,16 @@ class Transaction(Operation[bytes]):
             )
         elif self._is_lock_free:
             self.run(CollectReads(services, context, self._coordinators.leaders, parts), self._on_response)
-        elif not self.waits_for_pending(parts.parts, self._command_in):
+        elif not self._waits_for_seen():
             self._coordinate()
 
-    def _command_in(self, shard: Shard) -> Command:
-        return Command(transact=TransactCommand(part=self._parts.parts[shard]))
+    def _waits_for_seen(self) -> bool:
+        request = self._request
+        if not (request.seen or len(request.session)):
+            return False
+        return self.waits_for_pending(
+            {shard: _seen_in(self.services, request, shard) for shard in self._parts.parts}
+        )
 
     def _coordinate(self) -> None:
         request = self._request
@@ -117,6 +123,10 @@ class Transaction(Operation[bytes]):
             self.services.contention.release(self._request.turn)
 
 
+def _seen_in(services: Services, request: TxnRequest, shard: Shard) -> Vector:
+    return session.pending_seen(request.session, request.seen, shard, services.shard_map.generation)
+
+
 def _complete(request: TxnRequest, response: TxnResponse) -> TxnResponse:
     """Add the text fields, and make the last session token cover the request's token and all shards."""
     if len(response.served) > 1 or (response.served and len(request.session)):
@@ -147,6 +157,7 @@ class _Transact(StrongWrite):
         super().__init__(services, context, "Txn", request, shard, request.request)
         self._txn = request
         self._part = part
+        self.after = _seen_in(services, request, shard)
 
     def locks_in(self, replica: Replica) -> Locks:
         """Return the locks of both branches."""

@@ -165,6 +165,9 @@ def write_order(log: Recorder) -> None:
     log.sequence("that a loser has overtaken", eventual(2, b"v", node="d", base=0, hlc=NOW + 9))
     log.sequence("that has seen the vector which names it", eventual(3, b"v", node="d"))
     log.sequence("of a later incarnation", eventual(1, b"v", node="d", incarnation=2, base=0, hlc=NOW + 9))
+    log.do("after pending increments", put={"key": b"n", "value": b"0"}, after=_vector(g=1))
+    for number in (1, 2):
+        log.sequence("of an increment after a reset", eventual(number, b"n", node="g", base=0, increment=1))
     full = _vector(**{f"m{number}": 1 for number in range(rules.SEEN_NODES_MAX)})
     log.sequence("with a full vector", eventual(4, b"v", after=full))
     log.prepare(1, put(b"k"))
@@ -184,6 +187,11 @@ def delayed_writes(log: Recorder) -> None:
     log.sequence("that keeps a TTL after its own", eventual(9, ttl_ms=900, waited_ms=900, keep_ttl=True))
     log.do(expire={}, age_ms=600)
     log.sequence("that has not seen the expiry", eventual(10, base=0))
+    base = log.do(put={"key": b"kept", "ttl_ms": 100}).revision
+    log.do(expire={}, age_ms=900)
+    kept = {"base": base, "keep_ttl": True, "kept_ttl_ms": 50}
+    log.sequence("that keeps the TTL of an expired key", eventual(11, b"kept", **kept))
+    log.sequence("that keeps the TTL of a replaced version", eventual(12, **kept | {"base": 0}))
     log.do(retire={"node": "b", "incarnation": 1})
 
 
@@ -208,7 +216,8 @@ def archive(log: Recorder) -> None:
     for node in "fg":
         log.do(
             "after a pending write",
-            delete_prefix={"prefix": b"p/", "limit": 9, "after": _vector(**{node: 2})},
+            delete_prefix={"prefix": b"p/", "limit": 9},
+            after=_vector(**{node: 2}),
         )
     for number, key in enumerate((b"p/seen", b"outside", b"p/unseen"), 1):
         log.sequence("beside a deleted prefix", eventual(number, key, node="f", base=base))

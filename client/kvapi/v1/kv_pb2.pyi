@@ -604,7 +604,7 @@ class Compare(_message.Message):
     def __init__(self, key: _Optional[bytes] = ..., key_text: _Optional[str] = ..., operator: _Optional[_Union[CompareOperator, str]] = ..., value: _Optional[bytes] = ..., value_text: _Optional[str] = ..., revision: _Optional[int] = ..., exists: bool = ..., number: _Optional[int] = ...) -> None: ...
 
 class TxnRequest(_message.Message):
-    __slots__ = ("compare", "then", "otherwise", "request", "text", "session", "turn")
+    __slots__ = ("compare", "then", "otherwise", "request", "text", "session", "turn", "seen")
     COMPARE_FIELD_NUMBER: _ClassVar[int]
     THEN_FIELD_NUMBER: _ClassVar[int]
     OTHERWISE_FIELD_NUMBER: _ClassVar[int]
@@ -612,6 +612,7 @@ class TxnRequest(_message.Message):
     TEXT_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TURN_FIELD_NUMBER: _ClassVar[int]
+    SEEN_FIELD_NUMBER: _ClassVar[int]
     compare: _containers.RepeatedCompositeFieldContainer[Compare]
     then: _containers.RepeatedCompositeFieldContainer[BatchOperation]
     otherwise: _containers.RepeatedCompositeFieldContainer[BatchOperation]
@@ -619,7 +620,8 @@ class TxnRequest(_message.Message):
     text: bool
     session: bytes
     turn: bytes
-    def __init__(self, compare: _Optional[_Iterable[_Union[Compare, _Mapping]]] = ..., then: _Optional[_Iterable[_Union[BatchOperation, _Mapping]]] = ..., otherwise: _Optional[_Iterable[_Union[BatchOperation, _Mapping]]] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., text: bool = ..., session: _Optional[bytes] = ..., turn: _Optional[bytes] = ...) -> None: ...
+    seen: _containers.RepeatedCompositeFieldContainer[SessionPosition]
+    def __init__(self, compare: _Optional[_Iterable[_Union[Compare, _Mapping]]] = ..., then: _Optional[_Iterable[_Union[BatchOperation, _Mapping]]] = ..., otherwise: _Optional[_Iterable[_Union[BatchOperation, _Mapping]]] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., text: bool = ..., session: _Optional[bytes] = ..., turn: _Optional[bytes] = ..., seen: _Optional[_Iterable[_Union[SessionPosition, _Mapping]]] = ...) -> None: ...
 
 class TxnResponse(_message.Message):
     __slots__ = ("succeeded", "results", "transaction_id", "read_at", "served")

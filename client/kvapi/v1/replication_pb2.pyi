@@ -181,19 +181,17 @@ class DeleteCommand(_message.Message):
     def __init__(self, key: _Optional[bytes] = ..., if_revision: _Optional[int] = ...) -> None: ...
 
 class DeletePrefixCommand(_message.Message):
-    __slots__ = ("prefix", "start", "limit", "after")
+    __slots__ = ("prefix", "start", "limit")
     PREFIX_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
-    AFTER_FIELD_NUMBER: _ClassVar[int]
     prefix: bytes
     start: bytes
     limit: int
-    after: _containers.RepeatedCompositeFieldContainer[_kv_pb2.OriginPosition]
-    def __init__(self, prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., limit: _Optional[int] = ..., after: _Optional[_Iterable[_Union[_kv_pb2.OriginPosition, _Mapping]]] = ...) -> None: ...
+    def __init__(self, prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., limit: _Optional[int] = ...) -> None: ...
 
 class EventualWrite(_message.Message):
-    __slots__ = ("node", "incarnation", "sequence", "hlc", "base", "key", "value", "deletion", "traceparent", "increment", "ttl_ms", "keep_ttl", "committed", "received", "received_term", "after", "skipped", "replaced_by", "is_pinned", "waited_ms", "place")
+    __slots__ = ("node", "incarnation", "sequence", "hlc", "base", "key", "value", "deletion", "traceparent", "increment", "ttl_ms", "keep_ttl", "committed", "received", "received_term", "after", "skipped", "replaced_by", "is_pinned", "waited_ms", "place", "kept_ttl_ms")
     NODE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
@@ -215,6 +213,7 @@ class EventualWrite(_message.Message):
     IS_PINNED_FIELD_NUMBER: _ClassVar[int]
     WAITED_MS_FIELD_NUMBER: _ClassVar[int]
     PLACE_FIELD_NUMBER: _ClassVar[int]
+    KEPT_TTL_MS_FIELD_NUMBER: _ClassVar[int]
     node: str
     incarnation: int
     sequence: int
@@ -236,21 +235,24 @@ class EventualWrite(_message.Message):
     is_pinned: bool
     waited_ms: int
     place: int
-    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., sequence: _Optional[int] = ..., hlc: _Optional[int] = ..., base: _Optional[int] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., deletion: bool = ..., traceparent: _Optional[str] = ..., increment: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., keep_ttl: bool = ..., committed: _Optional[int] = ..., received: _Optional[int] = ..., received_term: _Optional[int] = ..., after: _Optional[_Iterable[_Union[_kv_pb2.OriginPosition, _Mapping]]] = ..., skipped: _Optional[int] = ..., replaced_by: _Optional[int] = ..., is_pinned: bool = ..., waited_ms: _Optional[int] = ..., place: _Optional[int] = ...) -> None: ...
+    kept_ttl_ms: int
+    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., sequence: _Optional[int] = ..., hlc: _Optional[int] = ..., base: _Optional[int] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., deletion: bool = ..., traceparent: _Optional[str] = ..., increment: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., keep_ttl: bool = ..., committed: _Optional[int] = ..., received: _Optional[int] = ..., received_term: _Optional[int] = ..., after: _Optional[_Iterable[_Union[_kv_pb2.OriginPosition, _Mapping]]] = ..., skipped: _Optional[int] = ..., replaced_by: _Optional[int] = ..., is_pinned: bool = ..., waited_ms: _Optional[int] = ..., place: _Optional[int] = ..., kept_ttl_ms: _Optional[int] = ...) -> None: ...
 
 class WriteOrder(_message.Message):
-    __slots__ = ("sequence", "place", "seen", "overtaken", "overtaken_at")
+    __slots__ = ("sequence", "place", "seen", "overtaken", "overtaken_at", "replaced")
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     PLACE_FIELD_NUMBER: _ClassVar[int]
     SEEN_FIELD_NUMBER: _ClassVar[int]
     OVERTAKEN_FIELD_NUMBER: _ClassVar[int]
     OVERTAKEN_AT_FIELD_NUMBER: _ClassVar[int]
+    REPLACED_FIELD_NUMBER: _ClassVar[int]
     sequence: int
     place: int
     seen: int
     overtaken: _containers.RepeatedCompositeFieldContainer[_kv_pb2.OriginPosition]
     overtaken_at: int
-    def __init__(self, sequence: _Optional[int] = ..., place: _Optional[int] = ..., seen: _Optional[int] = ..., overtaken: _Optional[_Iterable[_Union[_kv_pb2.OriginPosition, _Mapping]]] = ..., overtaken_at: _Optional[int] = ...) -> None: ...
+    replaced: _containers.RepeatedCompositeFieldContainer[_kv_pb2.OriginPosition]
+    def __init__(self, sequence: _Optional[int] = ..., place: _Optional[int] = ..., seen: _Optional[int] = ..., overtaken: _Optional[_Iterable[_Union[_kv_pb2.OriginPosition, _Mapping]]] = ..., overtaken_at: _Optional[int] = ..., replaced: _Optional[_Iterable[_Union[_kv_pb2.OriginPosition, _Mapping]]] = ...) -> None: ...
 
 class SequenceCommand(_message.Message):
     __slots__ = ("writes",)
@@ -387,7 +389,7 @@ class ConfigureCommand(_message.Message):
     def __init__(self, voters: _Optional[_Iterable[str]] = ..., outgoing: _Optional[_Iterable[str]] = ..., learners: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Command(_message.Message):
-    __slots__ = ("hlc", "term_start", "put", "delete", "sequence", "collect", "transact", "prepare", "decide", "resolve", "forget", "configure", "cluster", "retire", "grant", "revoke", "expire", "delete_prefix", "keyspace", "keyspace_collect", "keyspace_step", "request", "traceparent", "age_ms", "begins_history", "space_allowance")
+    __slots__ = ("hlc", "term_start", "put", "delete", "sequence", "collect", "transact", "prepare", "decide", "resolve", "forget", "configure", "cluster", "retire", "grant", "revoke", "expire", "delete_prefix", "keyspace", "keyspace_collect", "keyspace_step", "request", "traceparent", "age_ms", "begins_history", "space_allowance", "after")
     HLC_FIELD_NUMBER: _ClassVar[int]
     TERM_START_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
@@ -414,6 +416,7 @@ class Command(_message.Message):
     AGE_MS_FIELD_NUMBER: _ClassVar[int]
     BEGINS_HISTORY_FIELD_NUMBER: _ClassVar[int]
     SPACE_ALLOWANCE_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
     hlc: int
     term_start: TermStartCommand
     put: PutCommand
@@ -440,7 +443,8 @@ class Command(_message.Message):
     age_ms: int
     begins_history: bool
     space_allowance: int
-    def __init__(self, hlc: _Optional[int] = ..., term_start: _Optional[_Union[TermStartCommand, _Mapping]] = ..., put: _Optional[_Union[PutCommand, _Mapping]] = ..., delete: _Optional[_Union[DeleteCommand, _Mapping]] = ..., sequence: _Optional[_Union[SequenceCommand, _Mapping]] = ..., collect: _Optional[_Union[CollectCommand, _Mapping]] = ..., transact: _Optional[_Union[TransactCommand, _Mapping]] = ..., prepare: _Optional[_Union[PrepareCommand, _Mapping]] = ..., decide: _Optional[_Union[DecideCommand, _Mapping]] = ..., resolve: _Optional[_Union[ResolveCommand, _Mapping]] = ..., forget: _Optional[_Union[ForgetCommand, _Mapping]] = ..., configure: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., cluster: _Optional[_Union[_members_pb2.ClusterCommand, _Mapping]] = ..., retire: _Optional[_Union[RetireCommand, _Mapping]] = ..., grant: _Optional[_Union[GrantCommand, _Mapping]] = ..., revoke: _Optional[_Union[RevokeCommand, _Mapping]] = ..., expire: _Optional[_Union[ExpireCommand, _Mapping]] = ..., delete_prefix: _Optional[_Union[DeletePrefixCommand, _Mapping]] = ..., keyspace: _Optional[_Union[_keyspaces_pb2.KeyspaceRequest, _Mapping]] = ..., keyspace_collect: _Optional[_Union[_keyspaces_pb2.KeyspaceCollectCommand, _Mapping]] = ..., keyspace_step: _Optional[_Union[KeyspaceStepCommand, _Mapping]] = ..., request: _Optional[_Union[_kv_pb2.RequestId, _Mapping]] = ..., traceparent: _Optional[str] = ..., age_ms: _Optional[int] = ..., begins_history: bool = ..., space_allowance: _Optional[int] = ...) -> None: ...
+    after: _containers.RepeatedCompositeFieldContainer[_kv_pb2.OriginPosition]
+    def __init__(self, hlc: _Optional[int] = ..., term_start: _Optional[_Union[TermStartCommand, _Mapping]] = ..., put: _Optional[_Union[PutCommand, _Mapping]] = ..., delete: _Optional[_Union[DeleteCommand, _Mapping]] = ..., sequence: _Optional[_Union[SequenceCommand, _Mapping]] = ..., collect: _Optional[_Union[CollectCommand, _Mapping]] = ..., transact: _Optional[_Union[TransactCommand, _Mapping]] = ..., prepare: _Optional[_Union[PrepareCommand, _Mapping]] = ..., decide: _Optional[_Union[DecideCommand, _Mapping]] = ..., resolve: _Optional[_Union[ResolveCommand, _Mapping]] = ..., forget: _Optional[_Union[ForgetCommand, _Mapping]] = ..., configure: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., cluster: _Optional[_Union[_members_pb2.ClusterCommand, _Mapping]] = ..., retire: _Optional[_Union[RetireCommand, _Mapping]] = ..., grant: _Optional[_Union[GrantCommand, _Mapping]] = ..., revoke: _Optional[_Union[RevokeCommand, _Mapping]] = ..., expire: _Optional[_Union[ExpireCommand, _Mapping]] = ..., delete_prefix: _Optional[_Union[DeletePrefixCommand, _Mapping]] = ..., keyspace: _Optional[_Union[_keyspaces_pb2.KeyspaceRequest, _Mapping]] = ..., keyspace_collect: _Optional[_Union[_keyspaces_pb2.KeyspaceCollectCommand, _Mapping]] = ..., keyspace_step: _Optional[_Union[KeyspaceStepCommand, _Mapping]] = ..., request: _Optional[_Union[_kv_pb2.RequestId, _Mapping]] = ..., traceparent: _Optional[str] = ..., age_ms: _Optional[int] = ..., begins_history: bool = ..., space_allowance: _Optional[int] = ..., after: _Optional[_Iterable[_Union[_kv_pb2.OriginPosition, _Mapping]]] = ...) -> None: ...
 
 class KeyspaceStepCommand(_message.Message):
     __slots__ = ("keyspace",)

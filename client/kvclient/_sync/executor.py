@@ -27,10 +27,14 @@ from kvclient._lease_requests import LEASES
 from kvclient._metrics import DurationMetric
 from kvclient._request_ids import RequestIds
 from kvclient._requests import (
+    DELETE,
     DELETE_PREFIX,
     GET,
+    INCREMENT,
     LOCATE,
     OPERATION,
+    POP,
+    PUT,
     RANGE,
     TXN,
     TXN_READ_ONLY,
@@ -46,7 +50,6 @@ from kvclient._sync.pool import DEGRADED_REPLACE_AFTER_S, ConnectionPool
 from kvclient._sync.topology import TopologyFetcher
 from kvclient._tracing import Tracing
 from kvclient.errors import ClientClosed, KvError, RequestIdExpired, Unavailable
-from kvclient.types import Consistency
 from kvclient.uri import ClusterUri
 from kvcommon.status import CONNECT_FAILED, WOULD_BLOCK
 
@@ -195,10 +198,11 @@ class Executor:
         for call in calls:
             if call.executes_once:
                 self.request_ids.begin(call)
-                if call.method is DELETE_PREFIX:
+            if call.method.is_write and (self._seen.has_pending or not call.strong):
+                if call.method is TXN or call.method is DELETE_PREFIX:
                     self._seen.fill_pending(call.request.seen)
-            elif call.method.is_write and call.consistency is Consistency.EVENTUAL:
-                self._seen.fill(call.request.seen, self._router.shard_for(call) or 0)
+                elif call.method in (PUT, DELETE, POP, INCREMENT):
+                    self._seen.fill(call.request.seen, self._router.shard_for(call) or 0)
 
     def _start_attempt(self, calls: Sequence[Call], attempt: int, now: float, is_batch: bool) -> None:
         """Set the node and the deadline of each call's attempt, and probe the failed nodes that are due."""
@@ -263,22 +267,22 @@ class Executor:
         method = call.method
         if method is TXN or method is TXN_READ_ONLY:
             for served in response.served:
-                self._on_served(served, call.node, pool)
+                self._on_served(served, call, pool)
         elif method is RANGE:
             for served in response.served:
-                self._seen.on_served(served)
+                self._seen.on_served(served, call.request)
         elif not (method is OPERATION or method is LOCATE or method is LEASES):
-            self._on_served(response.served, call.node, pool)
+            self._on_served(response.served, call, pool)
         call.result = response
         self.counters.count(call, None)
 
-    def _on_served(self, served: kv_pb2.Served, node: str, pool: ConnectionPool) -> None:
+    def _on_served(self, served: kv_pb2.Served, call: Call, pool: ConnectionPool) -> None:
         self.request_ids.on_clock(served.hlc)
-        self._seen.on_served(served)
+        self._seen.on_served(served, call.request)
         if served.degraded:
             self._router.on_degraded(served.node, time.monotonic())
-            if self._router.may_be_balancer(node):
-                pool.replace(node, DEGRADED_REPLACE_AFTER_S)
+            if self._router.may_be_balancer(call.node):
+                pool.replace(call.node, DEGRADED_REPLACE_AFTER_S)
         if self._router.on_served(served):
             self.topology.refresh_soon()
 

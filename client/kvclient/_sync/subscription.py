@@ -166,7 +166,7 @@ class Subscription(ABC):
         return 0.0 if self._context.uri.credentials.directory is None else DENIAL_GRACE_S
 
     def _receive(self, response: kv_pb2.WatchResponse) -> None:
-        self._context.seen.on_served(response.served)
+        self._context.seen.on_served(response.served, self._request)
         self._on_response(response)
 
     @abstractmethod

@@ -40,7 +40,7 @@ BATCH: Final = "batch"
 
 def is_unanswered(outcome: str) -> bool:
     """Return True if the outcome means that the cluster failed to serve the request."""
-    return outcome not in ANSWERS + NOT_COUNTED
+    return outcome not in ANSWERS and outcome not in NOT_COUNTED
 
 
 def unanswered_counts(rate: SuccessRate) -> Mapping[str, int]:

@@ -235,7 +235,11 @@ class PeerValidator:
                 f"sequence number {write.sequence}, timestamp {write.hlc} or base {write.base} is out of "
                 "range",
             )
-        if write.skipped >= write.sequence or write.replaced_by > NUMBER_MAX or write.place:
+        if (
+            write.skipped >= write.sequence
+            or max(write.replaced_by, write.kept_ttl_ms) > NUMBER_MAX
+            or write.place
+        ):
             raise InvalidRequest(
                 f"{path}.skipped",
                 f"pending write {write.sequence} cannot skip {write.skipped} writes for write "

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from kvapi.v1 import kv_pb2
 from kvnode.codec.messages import WriteOrder
-from kvnode.protocol.eventual.seen import covers, union
+from kvnode.protocol.eventual.seen import Vector, covers, union
 from kvnode.protocol.eventual.write import Write
 from kvnode.types import Hlc, Index, Origin, Term
 
@@ -32,6 +32,14 @@ class Superseded(NamedTuple):
     reason: kv_pb2.SupersededReason
     by: Index
     """The log index of the winning write, or 0 if it is no longer known."""
+
+
+def note_replaced(order: WriteOrder, seen: Vector, place: Index) -> None:
+    """Record that the unconditional put or delete at `place` replaces the writes that it has seen."""
+    replaced = union(order.replaced, seen)
+    if replaced is not order.replaced:
+        order.replaced = replaced
+        order.overtaken_at = max(order.overtaken_at, place)
 
 
 class Register:
@@ -53,7 +61,7 @@ class Register:
         """Make the write the current version and return None, or return why it is superseded.
 
         Args:
-            write: The write. An increment always takes effect.
+            write: The write. An increment loses only to a put or delete that has seen it.
             place: The index of the entry that sequences the write.
             term: The term of that entry.
             hlc: The write's timestamp, clamped to the maximum clock skew.
@@ -68,6 +76,8 @@ class Register:
         )
         if has_seen_current:
             seen = max(seen, order.seen)
+        if write.adds and seen < order.overtaken_at and covers(order.replaced, write.origin, write.sequence):
+            return Superseded(LATER_WRITE, self.revision)
         lost = None if write.adds else self._conflict(write, seen, has_seen_current, hlc, forgotten)
         # A write that loses still overtakes what it has seen. Its client's earlier write could otherwise
         # arrive later and become the final value.
@@ -76,6 +86,8 @@ class Register:
             order.overtaken = overtaken
             order.overtaken_at = place
         if lost is None:
+            if not write.adds:
+                note_replaced(order, write.seen.after, place)
             self.hlc = max(hlc, self.hlc + 1) if has_seen_current or write.adds else hlc
             self.origin = write.origin
             order.sequence = write.sequence

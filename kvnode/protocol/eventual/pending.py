@@ -27,7 +27,7 @@ from kvnode.protocol.eventual.seen import NOTHING_SEEN, Seen
 from kvnode.protocol.eventual.watermarks import EVERYTHING, Watermarks
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write, decode_write
 from kvnode.protocol.lease_clock import stalled_ms
-from kvnode.types import Change, Hlc, Index, NodeName, Origin, Seconds, Shard
+from kvnode.types import Change, Hlc, Index, NodeName, Origin, Seconds, Shard, Term
 
 _SEQUENCE: Final = attrgetter("sequence")
 UNLIMITED: Final = 1 << 60
@@ -35,10 +35,12 @@ UNLIMITED: Final = 1 << 60
 
 
 class _PendingWrite:
-    __slots__ = ("offset_bytes", "sequence", "since", "write")
+    __slots__ = ("is_built_on", "offset_bytes", "sequence", "since", "write")
 
     def __init__(self, since: Seconds, write: Write, offset_bytes: int) -> None:
         self.since = since
+        self.is_built_on = False
+        """True if the next write of the key needs this one's value or TTL."""
         self.write = write
         self.sequence = write.sequence
         self.offset_bytes = offset_bytes
@@ -126,7 +128,18 @@ class PendingWrites:
         queue = self._queue(self.me)
         self.numbered = queue.held + 1
         write = Write(
-            self.me, self.numbered, hlc, base, key, change, traceparent, ttl.ttl_ms, ttl.keep, seen, is_pinned
+            self.me,
+            self.numbered,
+            hlc,
+            base,
+            key,
+            change,
+            traceparent,
+            ttl.ttl_ms,
+            ttl.keep,
+            seen,
+            is_pinned,
+            ttl.kept_ms,
         )
         self._hold(queue, write, now)
         return write
@@ -210,13 +223,15 @@ class PendingWrites:
         queue.writes.append(held)
         same_key = self._by_key.setdefault(write.key, {})
         if same_key:
-            self._note_overwritten(same_key, write)
+            self._note_successor(same_key, write, now)
         same_key[held] = write
         self.size += 1
         self.size_bytes += write.size_bytes
 
-    def _note_overwritten(self, same_key: dict[_PendingWrite, Write], write: Write) -> None:
+    def _note_successor(self, same_key: dict[_PendingWrite, Write], write: Write, now: Seconds) -> None:
         for earlier in reversed(same_key.keys()):
+            if not write.is_blind and self._aged(earlier, now).ttl_left_ms != 0:
+                earlier.is_built_on = True
             if earlier.write.origin == write.origin:
                 if write.overwrites(earlier.write):
                     self._overwritten[earlier] = write.sequence
@@ -258,12 +273,13 @@ class PendingWrites:
             self._release(held)
 
     def _aged(self, held: _PendingWrite, now: Seconds) -> Write:
-        """Return the write with the part of its TTL that has passed on this node."""
-        waited_ms = stalled_ms(now - held.since, self._drift_max) if held.write.ttl_ms else 0
+        """Return the write with the part of its TTL that has passed here, if that affects no other write."""
+        may_age = held.write.ttl_ms > 0 and held.write.is_blind and not held.is_built_on
+        waited_ms = stalled_ms(now - held.since, self._drift_max) if may_age else 0
         if not waited_ms:
             return held.write
         write = held.write.copy()
-        write.waited_ms = min(write.ttl_ms, write.waited_ms + waited_ms)
+        write.waited_ms = min(write.ttl_ms + 1, write.waited_ms + waited_ms)
         return write
 
     def _prove(self, queue: _Queue, applied: int) -> None:
@@ -273,6 +289,17 @@ class PendingWrites:
             if not held.write.continues(queue.proven):
                 break
             queue.proven = held.sequence
+
+    def on_received(self, sequence: int, index: Index, term: Term) -> None:
+        """Let this node's writes up to `sequence` see the entries that arrived while they were being synced.
+
+        Call this before they are durable, and thus before they are acknowledged. A crash undoes it.
+        """
+        queue = self._queue(self.me)
+        for held in queue.writes[queue.offset_after(queue.durable) : queue.offset_after(sequence)]:
+            seen = held.write.seen
+            if index > max(held.write.base, seen.committed, seen.received):
+                held.write.seen = Seen(seen.committed, seen.after, index, term)
 
     def on_durable(self, origin: Origin, sequence: int) -> None:
         """Record that the origin's writes up to `sequence` are on this node's disk."""
@@ -341,15 +368,19 @@ class PendingWrites:
         held = self._by_key.get(key)
         return list(held.values()) if held else []
 
-    def at_key(self, key: bytes, now: Seconds = 0.0) -> list[Write]:
-        """Return the durable pending writes of a key, with their TTLs as of `now`.
+    def at_key(self, key: bytes, now: Seconds) -> list[tuple[Write, int]]:
+        """Return the durable pending writes of a key, each with its certain age in milliseconds.
 
         Readers must not see a write that a crash could still lose.
         """
         held = self._by_key.get(key)
         if not held:
             return []
-        return [self._aged(h, now) for h in held if h.sequence <= self._queues[h.write.origin].durable]
+        return [
+            (h.write, h.write.waited_ms + stalled_ms(now - h.since, self._drift_max))
+            for h in held
+            if h.sequence <= self._queues[h.write.origin].durable
+        ]
 
     def pending_keys(self) -> Iterator[bytes]:
         """Return the keys that have pending writes, in arbitrary order."""
@@ -531,6 +562,14 @@ class PendingWrites:
             queue.writes and queue.writes[-1].sequence > queue.proposed for queue in self._queues.values()
         )
 
+    def _awaits_seen(self, held: _PendingWrite, sequenced: Watermarks, now: Seconds) -> bool:
+        for latest in held.write.seen.after:
+            origin = Origin(latest.node, latest.incarnation)
+            queue = self._queues.get(origin)
+            if max(sequenced[origin], queue.proposed if queue else 0) < latest.sequence:
+                return now < held.since + self.handoff_after / 10
+        return False
+
     def next_to_sequence(
         self,
         sequenced: Watermarks,
@@ -539,12 +578,14 @@ class PendingWrites:
         room_bytes: int = UNLIMITED,
         work_of: Callable[[Write], int] | None = None,
         now: Seconds = 0.0,
+        is_urgent: bool = False,
     ) -> list[Write]:
         """Choose the writes for the next log entry, each origin's in order and without gaps.
 
         An entry writes a key at most once, so that a revision identifies one value of a key (invariant 30).
         Once `room_bytes` is used up, only deletes are chosen, and each origin stops at its next write that
         needs space. A small write that replaces a large value is much work, which `work_of` tells.
+        Unless `is_urgent` is set, an increment waits briefly for the writes that it has seen.
         """
         work = 0
         chosen: list[Write] = []
@@ -560,6 +601,8 @@ class PendingWrites:
             for at in range(queue.offset_after(queue.proposed), len(queue.writes)):
                 write = queue.writes[at].write
                 if not write.continues(queue.proposed) or write.key in keys:
+                    break
+                if write.adds and not is_urgent and self._awaits_seen(queue.writes[at], sequenced, now):
                     break
                 growth_bytes = write.growth_bytes
                 if growth_bytes and room_bytes <= 0:

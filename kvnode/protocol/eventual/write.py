@@ -18,6 +18,8 @@ class Ttl(NamedTuple):
     ttl_ms: int = 0
     keep: bool | None = None
     """None is the default: an increment keeps the key's expiry time or lease, and other writes remove it."""
+    kept_ms: int = 0
+    """See `EventualWrite.kept_ttl_ms`."""
 
 
 NO_TTL: Final = Ttl()
@@ -39,6 +41,7 @@ class Write(Value):
         keep_ttl: bool | None = None,
         seen: Seen = NOTHING_SEEN,
         is_pinned: bool = False,
+        kept_ttl_ms: int = 0,
     ) -> None:
         self.origin = origin
         self.sequence = sequence
@@ -51,6 +54,7 @@ class Write(Value):
         self.keep_ttl = self.adds if keep_ttl is None else keep_ttl
         self.seen = seen
         self.is_pinned = is_pinned
+        self.kept_ttl_ms = kept_ttl_ms
         # These fields change on the write's way into the log. Set them only on a `copy`.
         self.skipped = 0
         self.replaced_by = 0
@@ -70,6 +74,7 @@ class Write(Value):
             self.keep_ttl,
             self.seen,
             self.is_pinned,
+            self.kept_ttl_ms,
             self.skipped,
             self.replaced_by,
             self.waited_ms,
@@ -99,6 +104,11 @@ class Write(Value):
     def adds(self) -> bool:
         """True if the write is an increment."""
         return isinstance(self.change, int)
+
+    @property
+    def is_blind(self) -> bool:
+        """True if the write uses neither the value nor the TTL of the version that it replaces."""
+        return not (self.adds or self.keep_ttl)
 
     @property
     def value(self) -> bytes:
@@ -144,6 +154,7 @@ class Write(Value):
             skipped=self.skipped,
             replaced_by=self.replaced_by,
             is_pinned=self.is_pinned,
+            kept_ttl_ms=self.kept_ttl_ms,
             waited_ms=self.waited_ms,
             place=self.place,
         )
@@ -168,6 +179,7 @@ def write_of(message: EventualWrite) -> Write:
         message.keep_ttl,
         Seen(message.committed, message.after, message.received, message.received_term),
         message.is_pinned,
+        message.kept_ttl_ms,
     )
     write.skipped = message.skipped
     write.replaced_by = message.replaced_by

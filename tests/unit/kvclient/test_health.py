@@ -67,3 +67,11 @@ def test_next_to_probe_picks_the_node_due_first_when_none_is_usable() -> None:
     assert health.next_to_probe(("a", "b")) == "b"
     assert health.next_to_probe(("a", "b"), "b") == "a"
     assert health.next_to_probe(("a",), "a") == "a"
+
+
+def test_write_does_not_mistake_the_load_of_the_preferred_node_for_distance() -> None:
+    health = Health(random.Random(1))
+    health.of("follower").on_latency(0.0003)
+    for latency in (0.0004, 0.05, 0.05):
+        health.of("leader").on_latency(latency)
+    assert health.nearest(["follower", "leader"], 0.0, preferred="leader", is_write=True) == "leader"

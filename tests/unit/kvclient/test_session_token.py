@@ -98,10 +98,6 @@ def test_client_keeps_only_the_latest_incarnation_of_a_node() -> None:
     assert seen_after(served(at(1, n1=8)), served(latest), served(at(1, n1=9))) == latest
 
 
-def test_client_counts_the_votes_that_a_watch_has_shown() -> None:
-    assert seen_after(served(SessionPosition(generation=1, revision=3, voted=4))) == at(4)
-
-
 def test_client_starts_again_in_a_new_generation() -> None:
     assert seen_after(served(at(9, n1=9)), served(at(1, generation=2))) == at(1, generation=2)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any
 from unittest.mock import patch
 
@@ -11,7 +12,7 @@ import grpc
 import pytest
 
 from kvapi.v1 import kv_pb2
-from kvclient import AsyncClient, Increment, Put, SessionInvalid
+from kvclient import AsyncClient, Increment, KvError, Put, SessionInvalid
 from kvnode import limits
 from kvnode.config.settings import Eventual
 from kvnode.shard.rows import Rows
@@ -114,22 +115,57 @@ async def test_follower_counts_a_strong_write_that_it_has_received_but_not_appli
     assert (await healed(cluster, kv), follower.raft.term) == ({"k": "site"}, term)
 
 
-@pytest.mark.parametrize("name", ["n1", "n3"])
+@pytest.mark.parametrize(("first", "second"), [("n1", "n1"), ("n3", "n3"), ("n3", "n1"), ("n3", "n2")])
 @on_simulated_cluster(shards=2)
 async def test_strong_write_builds_on_the_eventual_write_directly_before_it(
-    cluster: SimulatedCluster, kv: AsyncClient, name: str
+    cluster: SimulatedCluster, kv: AsyncClient, first: str, second: str
 ) -> None:
     await kv.get("k")
-    with through(cluster, kv, name):
-        await kv.put("k", "10", consistency="eventual")
-        await kv.increment("k")
-        await kv.put("a", "20", consistency="eventual")
-        await kv.txn().then(*[Increment(key) for key in "abcd"]).commit()
-        await kv.increment("reset", consistency="eventual")
-        await kv.delete("reset")
-        await kv.increment("cache/1", consistency="eventual")
-        assert await kv.delete_prefix("cache/") == 1
-    assert await healed(cluster, kv) == {"k": "11", "a": "21", "b": "1", "c": "1", "d": "1"}
+    following: dict[str, Callable[[], Awaitable[object]]] = {
+        "k": lambda: kv.increment("k"),
+        "a": lambda: kv.txn().then(*[Increment(key) for key in "abcd"]).commit(),
+        "popped": lambda: kv.pop("popped"),
+    }
+    for key, write in following.items():
+        with through(cluster, kv, first):
+            await kv.put(key, "0", consistency="eventual")
+            await kv.put(key, "10", consistency="eventual")
+        with through(cluster, kv, second):
+            await write()
+    assert await healed(cluster, kv) == {"k": "11", "a": "11", "b": "1", "c": "1", "d": "1"}
+
+
+@on_simulated_cluster()
+async def test_unconditional_write_replaces_only_the_stranded_increments_that_it_has_seen(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    revision = (await kv.put("compared", "5")).revision
+    cluster.cut_off("n3")
+    with through(cluster, kv, "n3"):
+        for key in ("put", "deleted", "eventual", "prefix/1", "compared", "again"):
+            await kv.increment(key, consistency="eventual")
+    unseen = kv_pb2.IncrementRequest(key=b"put", by=10, consistency=EVENTUAL)
+    await cluster.stub("n3").Increment(unseen, timeout=1)
+    with through(cluster, kv, "n1"):
+        await kv.put("put", "200")
+        await kv.increment("put", by=100)
+        await kv.delete_many(["deleted", "again"])
+        await kv.delete("eventual", consistency="eventual")
+        await kv.delete_prefix("prefix/")
+        await kv.compare_and_set("compared", "0", revision)
+        await asyncio.sleep(4)
+        await kv.increment("again", by=7)
+    assert await healed(cluster, kv) == {"put": "310", "compared": "1", "again": "7"}
+
+
+@on_simulated_cluster()
+async def test_pop_of_a_missing_key_does_not_discard_a_later_message(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    cluster.cut_off("n3")
+    assert await kv.pop("mailbox") is None
+    await put_at(cluster, "n3", "mailbox")
+    assert await healed(cluster, kv) == {"mailbox": "site"}
 
 
 @on_simulated_cluster(shards=2)
@@ -283,6 +319,75 @@ async def test_cut_off_node_hides_stored_and_pending_keys_when_their_ttl_has_end
     later = await kv.get("later")
     assert later is not None
     assert 8 < (later.ttl_remaining or 0) < 11
+
+
+@on_simulated_cluster()
+async def test_late_increment_with_a_ttl_deletes_nothing_early(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await kv.get("k")
+    cluster.cut_off("n3")
+    with through(cluster, kv, "n3"):
+        await kv.increment("shared", ttl=5, consistency="eventual")
+        for _ in range(4):
+            await kv.increment("sliding", ttl=5, keep_ttl=False, consistency="eventual")
+            await kv.increment("window", ttl=5, consistency="eventual")
+            await asyncio.sleep(2)
+        found = {item.key: item.text async for item in kv.range(prefix="", consistency="eventual")}
+    assert found == {b"sliding": "4", b"window": "1"}
+    await cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"shared", value=b"1000"), timeout=1)
+    assert await healed(cluster, kv) == {"shared": "1001", "sliding": "4", "window": "4"}
+
+
+@on_simulated_cluster()
+async def test_write_that_keeps_a_ttl_does_not_make_its_key_permanent(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await kv.put("stored", "v", ttl=5)
+    await asyncio.sleep(0.3)
+    cluster.cut_off("n3")
+    await put_at(cluster, "n3", "pending", ttl_ms=5_000)
+    for key in ("stored", "pending", "stored"):
+        await put_at(cluster, "n3", key, keep_ttl=True)
+    await asyncio.sleep(9)
+    with through(cluster, kv, "n3"):
+        assert await kv.count(prefix="", consistency="eventual") == 0
+    await healed(cluster, kv)
+    await asyncio.sleep(6)
+    assert await kv.count(prefix="") == 0
+
+
+@on_simulated_cluster()
+async def test_increment_builds_on_its_clients_put_through_another_node(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await kv.get("k")
+    for key in "abcdefghij":
+        with through(cluster, kv, "n3"):
+            await kv.put(key, "100", consistency="eventual")
+        with through(cluster, kv, "n1"):
+            await kv.increment(key, consistency="eventual")
+    assert set((await healed(cluster, kv)).values()) == {"101"}
+
+
+@on_simulated_cluster()
+async def test_forged_cookie_does_not_affect_the_other_writes_of_its_client(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    token = kv_pb2.SessionToken.FromString((await put_at(cluster, "n1", "own")).served.session)
+    token.positions[0].revision = 1 << 50
+    token.positions[0].origins.add(node="n3", incarnation=1 << 60, sequence=1)
+    session = kv.session(token.SerializeToString())
+    await session.put("own", "v", consistency="eventual")
+    with suppress(KvError):
+        async with session.watch(prefix="", consistency="eventual"):
+            await asyncio.sleep(1)
+    cluster.cut_off("n3")
+    for name, key in (("n1", "twice"), ("n3", "twice"), ("n3", "strong")):
+        with through(cluster, kv, name):
+            await kv.put(key, name, consistency="eventual")
+    await kv.put("strong", "later")
+    assert await healed(cluster, kv) == {"own": "v", "twice": "n3", "strong": "later"}
 
 
 @on_simulated_cluster(nodes=4)

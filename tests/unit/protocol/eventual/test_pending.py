@@ -72,9 +72,13 @@ def test_pending_write_is_visible_only_once_it_is_durable() -> None:
     pending = new_pending()
     pending.accept(b"k", b"v", 1, 0, 0.0)
     pending.accept(b"k", b"v", 2, 0, 0.0)
-    assert (pending.at_key(b"k"), pending.at_key(b"other"), pending.positions()) == ([], [], {ME: 0})
+    assert (pending.at_key(b"k", 0.0), pending.at_key(b"other", 0.0), pending.positions()) == (
+        [],
+        [],
+        {ME: 0},
+    )
     pending.on_durable(ME, 1)
-    assert ([w.sequence for w in pending.at_key(b"k")], pending.positions()) == ([1], {ME: 1})
+    assert ([w.sequence for w, _ in pending.at_key(b"k", 0.0)], pending.positions()) == ([1], {ME: 1})
 
 
 def test_local_replica_counts_towards_acks_only_once_the_write_is_durable() -> None:
@@ -153,7 +157,7 @@ def test_writes_are_dropped_only_when_applied_locally() -> None:
     assert pending.size == 4
     pending.on_sequenced(OTHER, 2)
     assert [w.sequence for w in pending.writes()] == [3, 4]
-    assert pending.at_key(b"k1") == []
+    assert pending.at_key(b"k1", 0.0) == []
     pending.on_sequenced(OTHER, 9)
     assert (pending.size, pending.held(OTHER), list(pending.pending_keys())) == (0, 9, [])
 
@@ -391,7 +395,7 @@ def test_taking_over_writes_equals_restoring_them_into_an_empty_replica(applied:
             pending.size_bytes,
             pending.held(OTHER),
             pending.visible_sequence(OTHER),
-            pending.at_key(b"k4"),
+            pending.at_key(b"k4", 0.0),
             pending.size_bytes_after({}),
             pending.has_unproposed,
             pending.batches_for("c", "", 10, 1000, 1.0),
@@ -411,4 +415,4 @@ def test_dropping_a_write_does_not_search_the_other_writes_of_its_key(
         pending.restore(Write(origin, 1, 1, 0, b"k", 1), 0, 0.0)
     monkeypatch.setattr(Write, "__eq__", lambda *_: pytest.fail("two writes were compared"))
     pending.on_sequenced(OTHER, 1)
-    assert [held.origin for held in pending.at_key(b"k")] == [ME]
+    assert [held.origin for held, _ in pending.at_key(b"k", 0.0)] == [ME]
