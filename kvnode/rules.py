@@ -9,7 +9,7 @@ from typing import Final
 
 from kvcommon import keyspaces
 
-FROZEN_LOGS_CHECKSUM: Final = 0x931F8FDA
+FROZEN_LOGS_CHECKSUM: Final = 0xDFA6F345
 """The CRC-32 of the newest `effects.txt` in tests/frozen/. It stands for the rules that are not constants."""
 
 # ---- keys and time -----------------------------------------------------------------------------------------
