@@ -24,7 +24,7 @@ KEEPS_STRONG = "an eventual write never overwrites a later strong write"
 
 
 class Action(StrEnum):
-    """What an operation does with one key. A transaction or a range has one action for each of its keys."""
+    """The use of one key by an operation. A transaction or a range has one action for each of its keys."""
 
     GET = "get"
     PUT = "put"

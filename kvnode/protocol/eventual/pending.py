@@ -258,17 +258,21 @@ class PendingWrites:
             held = next(iter(self._overwritten))
             replaced_by = self._overwritten[held]
             dropped = held.write
-            if now < held.since + self.handoff_after or replaced_by > self._queues[dropped.origin].durable:
-                return
             queue = self._queues[dropped.origin]
+            if now < held.since + self.handoff_after or replaced_by > queue.durable:
+                return
             at = queue.offset_after(held.sequence)
             following = queue.writes[at]
+            if not following.write.continues(held.sequence):
+                # No write can account for this one across the gap of writes that a peer has sequenced.
+                del self._overwritten[held]
+                self._overwritten_bytes -= dropped.size_bytes
+                continue
             write = following.write.copy()
-            write.skipped = write.sequence - dropped.sequence + dropped.skipped
+            write.skipped = max(write.skipped, write.sequence - dropped.sequence + dropped.skipped)
             write.replaced_by = max(write.replaced_by, dropped.replaced_by, replaced_by)
-            if following.write.continues(held.sequence):  # Otherwise a peer has reported it as sequenced.
-                following.write = write
-                self._by_key[write.key][following] = write
+            following.write = write
+            self._by_key[write.key][following] = write
             del queue.writes[at - 1]
             self._release(held)
 

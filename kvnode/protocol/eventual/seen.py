@@ -45,7 +45,7 @@ def union(vector: Vector, other: Vector) -> Vector:
 
 
 class Seen(Value):
-    """What precedes a write, apart from its base and its origin's earlier writes. See `EventualWrite`."""
+    """The predecessors of a write beyond its base and its origin's earlier writes. See `EventualWrite`."""
 
     def __init__(self, committed: Index, after: Vector, received: Index = 0, received_term: Term = 0) -> None:
         self.committed = committed
