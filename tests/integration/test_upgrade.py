@@ -31,6 +31,7 @@ class Load:
     def __init__(self, client: kvclient.AsyncClient) -> None:
         self._client = client
         self.rounds = 0
+        self.is_killing = False
         self._is_stopping = False
         self._task = asyncio.create_task(self._run())
 
@@ -38,13 +39,22 @@ class Load:
         kv = self._client
         while not self._is_stopping:
             await kv.put(f"strong/{self.rounds:06}", bytes(4096))
-            await kv.put(f"eventual/{self.rounds:06}", "", consistency="eventual")
+            await self._put_eventually(f"eventual/{self.rounds:06}")
             await kv.put(f"expiring/{self.rounds}", "", ttl=0.2)
             await kv.put(f"etcd/{{default}}{self.rounds:06}", "")
             await kv.delete_prefix("expiring/1")
             async with kv.lock("upgrade"):
                 await kv.run_in_transaction(self._increment_all)
             self.rounds += 1
+
+    async def _put_eventually(self, key: str) -> None:
+        try:
+            await self._client.put(key, "", consistency="eventual")
+        except kvclient.OutcomeUnknown:
+            # The SDK cannot repeat an eventual write whose node is killed, because it has no request id.
+            if not self.is_killing:
+                raise
+            await self._client.put(key, "", consistency="eventual")
 
     async def _increment_all(self, transaction: kvclient.AsyncOptimisticTransaction) -> None:
         for key in ACCOUNTS:
@@ -110,8 +120,10 @@ async def test_rolling_upgrade_can_be_rolled_back_until_finished(tmp_path: Path)
             load = Load(client)
 
             async def switch(name: str, build: Sequence[str], *, kill: bool = False) -> None:
+                load.is_killing = kill
                 await asyncio.to_thread(cluster.kill if kill else cluster.stop, name)
                 await load.progress()
+                load.is_killing = False
                 await asyncio.to_thread(_start, cluster, name, build)
                 await asyncio.to_thread(cluster.wait_serving)
                 await asyncio.to_thread(harness.restore_preferred_leaders, cluster)

@@ -154,7 +154,9 @@ def test_eventual_write_lost_with_a_removed_replica_is_detected(
 ) -> None:
     """The replica on n1 is removed while it has a pending write."""
     world = FakeWorld()
-    world.checker = SimpleNamespace(stamps=placed, operation_id=operation_id, reported_watermarks={})
+    world.checker = SimpleNamespace(
+        stamps=placed, operation_id=operation_id, reported_watermarks={}, coalesced=set()
+    )
     for name in held_by:
         world.nodes[name].durable.model.eventual = {Origin("n1", 1): {7: None}}
     RaftInvariants(world).check_replica_removed(world.nodes["n1"], 0)  # type: ignore[arg-type]
@@ -285,7 +287,9 @@ def test_sequenced_write_that_waits_for_a_lock_is_not_lost_with_its_replica(
 ) -> None:
     """The checker has no timestamp for such a write, although it is in the committed log."""
     world = FakeWorld()
-    world.checker = SimpleNamespace(stamps={}, operation_id=operation_id, reported_watermarks={})
+    world.checker = SimpleNamespace(
+        stamps={}, operation_id=operation_id, reported_watermarks={}, coalesced=set()
+    )
     origin = Origin("n1", 1)
     replica = SimpleNamespace(
         machine=SimpleNamespace(eventual=SimpleNamespace(sequenced={origin: sequenced}))

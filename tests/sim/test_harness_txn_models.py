@@ -176,7 +176,7 @@ def transaction_write(revision: int, index: int, hlc: int) -> AppliedWrite:
 
 def eventual_write(name: str, revision: int, hlc: int, base: int) -> AppliedWrite:
     """Return an eventual write that took effect."""
-    return AppliedWrite(b"k", revision, hlc, False, base, "n1", name)
+    return AppliedWrite(b"k", revision, hlc, False, base, origin="n1", operation_id=name)
 
 
 def test_eventual_writes_that_waited_for_a_transaction_pass() -> None:
@@ -193,8 +193,7 @@ def test_eventual_writes_that_waited_for_a_transaction_pass() -> None:
     assert check_eventual_contract(outcomes, applied) == []
 
 
-def test_eventual_write_accepted_before_the_transaction_took_effect_must_lose() -> None:
-    """A replica that had applied the vote but not the decision had not seen the transaction's write."""
-    applied = [transaction_write(5, 9, 10), eventual_write("0.n1.1.1", 9, 11, 7)]
+def test_eventual_write_that_has_not_seen_the_vote_of_a_transaction_must_lose() -> None:
+    applied = [transaction_write(5, 9, 10), eventual_write("0.n1.1.1", 9, 11, 4)]
     rules = [violation.rule for violation in check_eventual_contract([], applied)]
     assert rules == ["an eventual write never undoes a strong write that it had not seen"]

@@ -24,7 +24,9 @@ EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
 
 def through(cluster: SimulatedCluster, kv: AsyncClient, name: str) -> Any:
     """Return a context in which the client sends all calls to one node."""
-    return patch.object(kv._context.router, "node_for", lambda *_: cluster.config.cluster.members[name])
+    pool = kv._context.executor.pool
+    get = pool.get
+    return patch.object(pool, "get", lambda _: get(cluster.config.cluster.members[name]))
 
 
 def rows_of(cluster: SimulatedCluster, name: str = "n1") -> Rows:

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvapi.v1 import replication_pb2
+from kvnode import limits
 from kvnode.protocol.eventual.pending import PendingWrites
 from kvnode.protocol.eventual.watermarks import Watermarks
 from kvnode.protocol.eventual.write import Write, write_of
@@ -416,3 +417,12 @@ def test_dropping_a_write_does_not_search_the_other_writes_of_its_key(
     monkeypatch.setattr(Write, "__eq__", lambda *_: pytest.fail("two writes were compared"))
     pending.on_sequenced(OTHER, 1)
     assert [held.origin for held, _ in pending.at_key(b"k", 0.0)] == [ME]
+
+
+def test_write_before_a_gap_is_not_coalesced(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "PENDING_OVERWRITTEN_MAX", 0)
+    pending = new_pending()
+    for sequence in (1, 2, 5, 6):
+        pending.restore(Write(OTHER, sequence, 1, 0, b"k", b"v"), 0, 0.0)
+    pending.coalesce(1.0)
+    assert [(each.sequence, each.skipped) for each in pending.writes()] == [(2, 1), (6, 1)]
