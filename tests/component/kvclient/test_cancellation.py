@@ -105,12 +105,12 @@ async def test_operation_cancelled_while_queued_is_never_sent() -> None:
         node = cluster.nodes["n1"]
         event = asyncio.Event()
         node.faults.extend(Fault(stall=event) for _ in range(2))
-        busy = [asyncio.ensure_future(kv.get("b")) for _ in range(2)]
-        while node.calls["Get"] < 2:
+        busy = [asyncio.ensure_future(kv.put("b", "v")) for _ in range(2)]
+        while node.calls["Put"] < 2:
             await asyncio.sleep(0)
         victim = asyncio.ensure_future(kv.put("victim", "v"))
         other = asyncio.ensure_future(kv.put("other", "v"))
-        for _ in range(3):
+        while kv._context.executor.pool.get(node.address)._batcher.queued < 2:
             await asyncio.sleep(0)
         victim.cancel()
         event.set()
