@@ -162,6 +162,8 @@ PENDING_EVENTUAL_PER_KEY_MAX = 4_096
 
 Puts and deletes stay below it, because they are coalesced. Increments are not.
 """
+AWAITED_WRITES_MAX = 1_024
+"""The eventual writes of its client for which one strong request waits in one shard."""
 PENDING_OVERWRITTEN_MAX = 256
 PENDING_OVERWRITTEN_SIZE_BYTES_MAX = 256 * 1024
 """The pending writes of a replica that later ones overwrite. Beyond either limit, they are coalesced."""

@@ -9,7 +9,7 @@ from typing import Final
 
 from kvcommon import keyspaces
 
-FROZEN_LOGS_CHECKSUM: Final = 0xDFA6F345
+FROZEN_LOGS_CHECKSUM: Final = 0xD289E3A5
 """The CRC-32 of the newest `effects.txt` in tests/frozen/. It stands for the rules that are not constants."""
 
 # ---- keys and time -----------------------------------------------------------------------------------------
@@ -21,6 +21,8 @@ SUPERSEDED_WRITES_PER_SHARD_MAX = 1_024
 """The number of recent superseded eventual writes for which clients can still query the reason."""
 SEEN_NODES_MAX: Final = 16
 """The nodes whose latest writes an eventual write or a version names. A shard has fewer replicas."""
+WRITE_GAPS_MAX: Final = 8
+"""The gaps for missing eventual writes that a version records. Further ones widen an existing gap."""
 ARCHIVED_KEY_SIZE_BYTES_MAX: Final = 64
 """An archived tombstone stores a digest in place of the rest of a longer key."""
 SEQUENCE_NUMBER_REACHABLE_MAX: Final = (1 << 56) - 1

@@ -8,6 +8,7 @@ Invariants:
 from __future__ import annotations
 
 import base64
+from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -21,6 +22,7 @@ SEEN_NODES_MAX: Final = 16
 """The number of origins that a server accepts in `PutRequest.seen`."""
 _STRONG: Final[int] = kv_pb2.CONSISTENCY_STRONG
 _SESSION: Final[int] = kv_pb2.CONSISTENCY_SESSION
+_WRITES: Final = (kv_pb2.PutRequest, kv_pb2.DeleteRequest, kv_pb2.IncrementRequest)
 _parse: Final = kv_pb2.SessionToken.FromString
 
 Positions = dict[int, kv_pb2.SessionPosition]
@@ -112,10 +114,6 @@ class SessionToken:
         if old.generation and new.generation and old.generation != new.generation:
             raise SessionInvalid("the session token combines tokens of different clusters")
         settled = {} if covered is None else _origins_of(covered)
-        origins = _origins_of(new)
-        for origin, sequence in _origins_of(old).items():
-            if sequence > max(origins.get(origin, 0), settled.get(origin, 0)):
-                origins[origin] = sequence
         merged = kv_pb2.SessionPosition(
             shard=new.shard,
             revision=max(old.revision, new.revision),
@@ -123,8 +121,15 @@ class SessionToken:
             history=old.history or new.history,
             generation=old.generation or new.generation,
         )
-        for (node, incarnation), sequence in origins.items():
-            merged.origins.add(node=node, incarnation=incarnation, sequence=sequence)
+        merged.origins.extend(new.origins)
+        origins = {(origin.node, origin.incarnation): origin for origin in merged.origins}
+        for origin in old.origins:
+            name = (origin.node, origin.incarnation)
+            if (known := origins.get(name)) is not None:
+                known.sequence = max(known.sequence, origin.sequence)
+                known.keys |= origin.keys
+            elif origin.sequence > settled.get(name, 0):
+                merged.origins.append(origin)
         self.positions[new.shard] = merged
 
 
@@ -141,6 +146,25 @@ class _ShardSeen:
         """The token that was added last. Concurrent responses often repeat it."""
         self.encoded = b""
         """The fields above as a `SessionPosition`, or empty if they have changed since."""
+        self.own: dict[str, OrderedDict[bytes, tuple[int, int]]] = {}
+        """For each node, the client's last write of each key that may still be pending, the oldest first."""
+
+    def on_written(self, key: bytes, node: str, write: tuple[int, int], sequenced: int) -> None:
+        """Add an eventual write, and forget those that its node has seen in the log."""
+        own = self.own.get(node)
+        if own is None:
+            own = self.own[node] = OrderedDict()
+        own[key] = max(own.pop(key, write), write)
+        settled = (write[0], sequenced)
+        while sequenced and own and own[next(iter(own))] <= settled:
+            own.popitem(last=False)
+
+
+def _keys_of(request: kv_pb2.TxnRequest) -> list[bytes]:
+    keys = [compare.key for compare in request.compare]
+    for operation in (*request.then, *request.otherwise):
+        keys.append(getattr(getattr(operation, operation.WhichOneof("operation") or "get"), "key", b""))
+    return list(dict.fromkeys(keys))
 
 
 class ClientSeen:
@@ -192,14 +216,19 @@ class ClientSeen:
             if origins := position.origins:
                 self.has_pending = True
                 for origin in origins[:]:
-                    known = seen.latest.pop(origin.node, (0, 0))
-                    seen.latest[origin.node] = max(known, (origin.incarnation, origin.sequence))
+                    node: str = origin.node
+                    write: tuple[int, int] = (origin.incarnation, origin.sequence)
+                    seen.latest[node] = max(seen.latest.pop(node, write), write)
+                    if isinstance(request, _WRITES):  # Without the echo, this is the new write.
+                        seen.on_written(request.key, node, write, served.sequenced)
                 while len(seen.latest) > SEEN_NODES_MAX:
-                    del seen.latest[next(iter(seen.latest))]
+                    oldest = next(iter(seen.latest))
+                    del seen.latest[oldest]
+                    seen.own.pop(oldest, None)
             seen.token = b"" if sent else token
 
-    def fill(self, position: kv_pb2.SessionPosition, shard: int) -> None:
-        """Set the field `seen` of a write to the shard."""
+    def fill(self, position: kv_pb2.SessionPosition, shard: int, keys: Sequence[bytes] = ()) -> None:
+        """Set the field `seen` of a write to the shard. It names the client's pending writes of `keys`."""
         with self._mutex:
             seen = self._shards.get(shard)
             if seen is not None and seen.encoded:
@@ -213,10 +242,17 @@ class ClientSeen:
                 for node, (incarnation, sequence) in seen.latest.items():
                     position.origins.add(node=node, incarnation=incarnation, sequence=sequence)
                 seen.encoded = position.SerializeToString()
+            if seen is not None and keys:
+                for node, own in seen.own.items():
+                    for key in keys:
+                        if (last := own.get(key)) is not None:
+                            write = kv_pb2.OriginPosition(node=node, incarnation=last[0], sequence=last[1])
+                            position.awaited.add(key=key, write=write)
 
-    def fill_pending(self, positions: Any) -> None:
-        """Add a position to a repeated field for each shard in which the client has seen a pending write."""
-        del positions[:]
+    def fill_pending(self, request: kv_pb2.TxnRequest | kv_pb2.DeletePrefixRequest) -> None:
+        """Give the request a position for each shard in which the client has seen a pending write."""
+        keys = _keys_of(request) if isinstance(request, kv_pb2.TxnRequest) else []
+        del request.seen[:]
         for shard, seen in list(self._shards.items()):
             if seen.latest:
-                self.fill(positions.add(), shard)
+                self.fill(request.seen.add(), shard, keys)

@@ -2153,12 +2153,13 @@ class NewLease(protobuf.Message):
 class OriginPosition(protobuf.Message):
     """The message `kvapi.v1.OriginPosition`."""
 
-    __slots__ = ("incarnation", "node", "sequence")
+    __slots__ = ("incarnation", "keys", "node", "sequence")
 
-    def __init__(self, *, node: str = "", incarnation: int = 0, sequence: int = 0) -> None:
+    def __init__(self, *, node: str = "", incarnation: int = 0, sequence: int = 0, keys: int = 0) -> None:
         self.node = node
         self.incarnation = incarnation
         self.sequence = sequence
+        self.keys = keys
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -2168,6 +2169,8 @@ class OriginPosition(protobuf.Message):
             protobuf.write_uint64(out, 2, self.incarnation)
         if self.sequence:
             protobuf.write_uint64(out, 3, self.sequence)
+        if self.keys:
+            protobuf.write_fixed64(out, 4, self.keys)
         return out.getvalue()
 
     @staticmethod
@@ -2191,6 +2194,51 @@ class OriginPosition(protobuf.Message):
                 decoded.incarnation = reader.uint64()
             elif tag == 24:
                 decoded.sequence = reader.uint64()
+            elif tag == 33:
+                decoded.keys = reader.fixed64()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class AwaitedWrite(protobuf.Message):
+    """The message `kvapi.v1.AwaitedWrite`."""
+
+    __slots__ = ("key", "write")
+    WRITE_FIELD: Final = 2
+
+    def __init__(self, *, key: bytes = b"", write: OriginPosition | None = None) -> None:
+        self.key = key
+        self.write = write
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if len(self.key):
+            protobuf.write_blob(out, 1, self.key)
+        if self.write is not None:
+            protobuf.write_blob(out, 2, self.write.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> AwaitedWrite:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return AwaitedWrite.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(kv_pb2.AwaitedWrite, data, parts_max)
+        return AwaitedWrite.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> AwaitedWrite:
+        """Read the message that extends to the offset `end`."""
+        decoded = AwaitedWrite()
+        while reader.at < end:
+            tag = reader.tag()
+            if tag == 10:
+                decoded.key = reader.blob()
+            elif tag == 18 and decoded.write is None:
+                decoded.write = OriginPosition.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -2201,6 +2249,7 @@ class SessionPosition(protobuf.Message):
     """The message `kvapi.v1.SessionPosition`."""
 
     __slots__ = (
+        "awaited",
         "generation",
         "history",
         "hlc",
@@ -2213,6 +2262,7 @@ class SessionPosition(protobuf.Message):
         "voted_ordinal",
     )
     ORIGINS_FIELD: Final = 3
+    AWAITED_FIELD: Final = 11
 
     def __init__(
         self,
@@ -2227,6 +2277,7 @@ class SessionPosition(protobuf.Message):
         generation: int = 0,
         voted: int = 0,
         voted_ordinal: int = 0,
+        awaited: list[AwaitedWrite] | None = None,
     ) -> None:
         self.shard = shard
         self.revision = revision
@@ -2238,6 +2289,7 @@ class SessionPosition(protobuf.Message):
         self.generation = generation
         self.voted = voted
         self.voted_ordinal = voted_ordinal
+        self.awaited: list[AwaitedWrite] = [] if awaited is None else awaited
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -2261,6 +2313,8 @@ class SessionPosition(protobuf.Message):
             protobuf.write_uint64(out, 9, self.voted)
         if self.voted_ordinal:
             protobuf.write_uint32(out, 10, self.voted_ordinal)
+        for awaited_item in self.awaited:
+            protobuf.write_blob(out, 11, awaited_item.encode())
         return out.getvalue()
 
     @staticmethod
@@ -2298,6 +2352,8 @@ class SessionPosition(protobuf.Message):
                 decoded.voted = reader.uint64()
             elif tag == 80:
                 decoded.voted_ordinal = reader.uint32()
+            elif tag == 90:
+                decoded.awaited.append(AwaitedWrite.read(reader, reader.enter()))
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -3136,6 +3192,7 @@ class Served(protobuf.Message):
         "node",
         "revision",
         "role",
+        "sequenced",
         "session",
         "shard",
         "staleness_ms",
@@ -3154,6 +3211,7 @@ class Served(protobuf.Message):
         session: bytes = b"",
         epoch: int = 0,
         degraded: bool = False,
+        sequenced: int = 0,
     ) -> None:
         self.node = node
         self.role = role
@@ -3165,6 +3223,7 @@ class Served(protobuf.Message):
         self.session = session
         self.epoch = epoch
         self.degraded = degraded
+        self.sequenced = sequenced
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -3188,6 +3247,8 @@ class Served(protobuf.Message):
             protobuf.write_uint64(out, 9, self.epoch)
         if self.degraded:
             protobuf.write_boolean(out, 10, self.degraded)
+        if self.sequenced:
+            protobuf.write_uint64(out, 11, self.sequenced)
         return out.getvalue()
 
     @staticmethod
@@ -3225,6 +3286,8 @@ class Served(protobuf.Message):
                 decoded.epoch = reader.uint64()
             elif tag == 80:
                 decoded.degraded = reader.boolean()
+            elif tag == 88:
+                decoded.sequenced = reader.uint64()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -5215,6 +5278,7 @@ class EventualWrite(protobuf.Message):
         "received",
         "received_term",
         "replaced_by",
+        "seen_ttl",
         "sequence",
         "skipped",
         "traceparent",
@@ -5249,6 +5313,7 @@ class EventualWrite(protobuf.Message):
         waited_ms: int = 0,
         place: int = 0,
         kept_ttl_ms: int = 0,
+        seen_ttl: int = 0,
     ) -> None:
         self.node = node
         self.incarnation = incarnation
@@ -5272,6 +5337,7 @@ class EventualWrite(protobuf.Message):
         self.waited_ms = waited_ms
         self.place = place
         self.kept_ttl_ms = kept_ttl_ms
+        self.seen_ttl = seen_ttl
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -5319,6 +5385,8 @@ class EventualWrite(protobuf.Message):
             protobuf.write_uint64(out, 21, self.place)
         if self.kept_ttl_ms:
             protobuf.write_uint64(out, 22, self.kept_ttl_ms)
+        if self.seen_ttl:
+            protobuf.write_fixed64(out, 23, self.seen_ttl)
         return out.getvalue()
 
     @staticmethod
@@ -5380,6 +5448,8 @@ class EventualWrite(protobuf.Message):
                 decoded.place = reader.uint64()
             elif tag == 176:
                 decoded.kept_ttl_ms = reader.uint64()
+            elif tag == 185:
+                decoded.seen_ttl = reader.fixed64()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -5498,10 +5568,11 @@ class CollectCommand(protobuf.Message):
 class TransactionPart(protobuf.Message):
     """The message `kvapi.v1.TransactionPart`."""
 
-    __slots__ = ("compare", "otherwise", "then", "traceparent", "writer")
+    __slots__ = ("after", "compare", "otherwise", "then", "traceparent", "writer")
     COMPARE_FIELD: Final = 1
     THEN_FIELD: Final = 2
     OTHERWISE_FIELD: Final = 3
+    AFTER_FIELD: Final = 6
 
     def __init__(
         self,
@@ -5511,12 +5582,14 @@ class TransactionPart(protobuf.Message):
         otherwise: list[BatchOperation] | None = None,
         traceparent: str = "",
         writer: bytes = b"",
+        after: list[OriginPosition] | None = None,
     ) -> None:
         self.compare: list[Compare] = [] if compare is None else compare
         self.then: list[BatchOperation] = [] if then is None else then
         self.otherwise: list[BatchOperation] = [] if otherwise is None else otherwise
         self.traceparent = traceparent
         self.writer = writer
+        self.after: list[OriginPosition] = [] if after is None else after
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -5530,6 +5603,8 @@ class TransactionPart(protobuf.Message):
             protobuf.write_text(out, 4, self.traceparent)
         if len(self.writer):
             protobuf.write_blob(out, 5, self.writer)
+        for after_item in self.after:
+            protobuf.write_blob(out, 6, after_item.encode())
         return out.getvalue()
 
     @staticmethod
@@ -5557,6 +5632,8 @@ class TransactionPart(protobuf.Message):
                 decoded.traceparent = reader.text()
             elif tag == 42:
                 decoded.writer = reader.blob()
+            elif tag == 50:
+                decoded.after.append(OriginPosition.read(reader, reader.enter()))
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -8301,12 +8378,107 @@ class ReadIndexResponse(protobuf.Message):
         return decoded
 
 
+class WriteGap(protobuf.Message):
+    """The message `kvapi.v1.WriteGap`."""
+
+    __slots__ = (
+        "added",
+        "awaited",
+        "before",
+        "before_hlc",
+        "before_place",
+        "expires",
+        "place",
+        "replaces_ttl",
+    )
+    AWAITED_FIELD: Final = 1
+    BEFORE_FIELD: Final = 3
+
+    def __init__(
+        self,
+        *,
+        awaited: OriginPosition | None = None,
+        place: int = 0,
+        before: OriginPosition | None = None,
+        before_place: int = 0,
+        before_hlc: int = 0,
+        added: int | None = None,
+        expires: int = 0,
+        replaces_ttl: bool = False,
+    ) -> None:
+        self.awaited = awaited
+        self.place = place
+        self.before = before
+        self.before_place = before_place
+        self.before_hlc = before_hlc
+        self.added = added
+        self.expires = expires
+        self.replaces_ttl = replaces_ttl
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.awaited is not None:
+            protobuf.write_blob(out, 1, self.awaited.encode())
+        if self.place:
+            protobuf.write_uint64(out, 2, self.place)
+        if self.before is not None:
+            protobuf.write_blob(out, 3, self.before.encode())
+        if self.before_place:
+            protobuf.write_uint64(out, 4, self.before_place)
+        if self.before_hlc:
+            protobuf.write_fixed64(out, 5, self.before_hlc)
+        if self.added is not None:
+            protobuf.write_sint64(out, 6, self.added)
+        if self.expires:
+            protobuf.write_uint64(out, 7, self.expires)
+        if self.replaces_ttl:
+            protobuf.write_boolean(out, 8, self.replaces_ttl)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> WriteGap:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return WriteGap.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.WriteGap, data, parts_max)
+        return WriteGap.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> WriteGap:
+        """Read the message that extends to the offset `end`."""
+        decoded = WriteGap()
+        while reader.at < end:
+            tag = reader.tag()
+            if tag == 10 and decoded.awaited is None:
+                decoded.awaited = OriginPosition.read(reader, reader.enter())
+            elif tag == 16:
+                decoded.place = reader.uint64()
+            elif tag == 26 and decoded.before is None:
+                decoded.before = OriginPosition.read(reader, reader.enter())
+            elif tag == 32:
+                decoded.before_place = reader.uint64()
+            elif tag == 41:
+                decoded.before_hlc = reader.fixed64()
+            elif tag == 48:
+                decoded.added = reader.sint64()
+            elif tag == 56:
+                decoded.expires = reader.uint64()
+            elif tag == 64:
+                decoded.replaces_ttl = reader.boolean()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
 class WriteOrder(protobuf.Message):
     """The message `kvapi.v1.WriteOrder`."""
 
-    __slots__ = ("overtaken", "overtaken_at", "place", "replaced", "seen", "sequence")
+    __slots__ = ("gaps", "overtaken", "overtaken_at", "place", "replaced", "seen", "sequence", "ttl_id")
     OVERTAKEN_FIELD: Final = 4
     REPLACED_FIELD: Final = 6
+    GAPS_FIELD: Final = 8
 
     def __init__(
         self,
@@ -8317,6 +8489,8 @@ class WriteOrder(protobuf.Message):
         overtaken: list[OriginPosition] | None = None,
         overtaken_at: int = 0,
         replaced: list[OriginPosition] | None = None,
+        ttl_id: int = 0,
+        gaps: list[WriteGap] | None = None,
     ) -> None:
         self.sequence = sequence
         self.place = place
@@ -8324,6 +8498,8 @@ class WriteOrder(protobuf.Message):
         self.overtaken: list[OriginPosition] = [] if overtaken is None else overtaken
         self.overtaken_at = overtaken_at
         self.replaced: list[OriginPosition] = [] if replaced is None else replaced
+        self.ttl_id = ttl_id
+        self.gaps: list[WriteGap] = [] if gaps is None else gaps
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -8339,6 +8515,10 @@ class WriteOrder(protobuf.Message):
             protobuf.write_uint64(out, 5, self.overtaken_at)
         for replaced_item in self.replaced:
             protobuf.write_blob(out, 6, replaced_item.encode())
+        if self.ttl_id:
+            protobuf.write_fixed64(out, 7, self.ttl_id)
+        for gaps_item in self.gaps:
+            protobuf.write_blob(out, 8, gaps_item.encode())
         return out.getvalue()
 
     @staticmethod
@@ -8368,6 +8548,10 @@ class WriteOrder(protobuf.Message):
                 decoded.overtaken_at = reader.uint64()
             elif tag == 50:
                 decoded.replaced.append(OriginPosition.read(reader, reader.enter()))
+            elif tag == 57:
+                decoded.ttl_id = reader.fixed64()
+            elif tag == 66:
+                decoded.gaps.append(WriteGap.read(reader, reader.enter()))
             else:
                 raise UnusualEncoding
         reader.leave(end)

@@ -76,7 +76,12 @@ def stalled_ms(elapsed: Seconds, drift_max: float) -> int:
         elapsed: The wait's duration by the local monotonic clock.
         drift_max: The fraction by which that clock may be fast.
     """
-    return 0 if elapsed < STALLED_AFTER else int((elapsed - _READING_AGE_MAX) * (1 - drift_max) * 1000)
+    return 0 if elapsed < STALLED_AFTER else certain_ms(elapsed, drift_max)
+
+
+def certain_ms(elapsed: Seconds, drift_max: float) -> int:
+    """Return the result of `stalled_ms`, also for a short wait."""
+    return max(0, int((elapsed - _READING_AGE_MAX) * (1 - drift_max) * 1000))
 
 
 class LeaseTimeEstimate:

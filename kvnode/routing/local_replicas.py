@@ -21,8 +21,7 @@ from kvnode.errors import (
     OutcomeUnknown,
     Overloaded,
 )
-from kvnode.observability.stages import ACK_WAIT, ADMISSION, READ_INDEX, REPLY, SESSION_WAIT
-from kvnode.protocol.eventual.seen import Vector
+from kvnode.observability.stages import ACK_WAIT, READ_INDEX, REPLY, SESSION_WAIT
 from kvnode.routing import session
 from kvnode.routing.proposer import Proposer
 from kvnode.routing.read_index import ReadIndexes
@@ -34,7 +33,7 @@ from kvnode.runtime.timeouts import Timer, wait_for_change, wait_for_outcome
 from kvnode.runtime.waiters import resolve
 from kvnode.shard.replica import Replica
 from kvnode.shard.waiters import ShardWaiters
-from kvnode.types import Index, NodeName, Origin, Seconds, Shard
+from kvnode.types import Index, NodeName, Seconds, Shard
 
 OUTCOME_WAIT_MAX: Seconds = 0.7
 """The time that a stopping node waits for its proposals' outcomes. It is less than the grace period."""
@@ -173,30 +172,6 @@ class LocalReplicas(Subsystem):
         finally:
             future.cancel()
 
-    def lacks_at_leader(self, replica: Replica, seen: Vector) -> bool:
-        """Return True if some of these eventual writes may still be on their way to the shard's leader."""
-        for latest in seen:
-            origin = Origin(latest.node, latest.incarnation)
-            if replica.is_leader:
-                has_arrived = session.has_write(replica, origin, latest.sequence)
-            else:
-                has_arrived = replica.machine.eventual.sequenced[origin] >= latest.sequence
-            is_on_its_way = not has_arrived and latest.node != replica.raft.leader
-            if is_on_its_way and (latest.node == self.me or self.is_responsive(latest.node)):
-                return True
-        return False
-
-    async def wait_for_arrival(self, seen: list[tuple[Replica, Vector]], context: RequestContext) -> None:
-        """Wait while `lacks_at_leader` is true, for at most the handoff time and half of the timeout."""
-        context.timeline.enter(SESSION_WAIT)
-        now = self._loop.time()
-        for replica, writes in seen:
-            until = now + min(replica.pending_writes.handoff_after, (context.deadline - now) / 2)
-            while self.lacks_at_leader(replica, writes) and self._loop.time() < until:
-                future: asyncio.Future[None] = self._loop.create_future()
-                await wait_for_change(future, until, [replica.waiters], ShardWaiters.for_change)
-        context.timeline.enter(ADMISSION)
-
     def _acks_timeout_error(self, replica: Replica, sequence: int, acks: int) -> KvnodeError:
         held = replica.pending_writes.replicas_holding(sequence)
         return OutcomeUnknown(
@@ -252,10 +227,22 @@ class LocalReplicas(Subsystem):
         Raise `SessionLost` as soon as the replica's first entry shows that the token is from another
         generation.
         """
+
+        def is_served() -> bool:
+            if seen is not None:
+                session.check_history(replica, seen)
+            return session.is_served_by(replica, seen)
+
+        await self.wait_for_writes(replica, is_served, until, context)
+
+    async def wait_for_writes(
+        self, replica: Replica, have_arrived: Callable[[], bool], until: Seconds, context: RequestContext
+    ) -> None:
+        """Wait until the writes that a client has seen `have_arrived` at the replica, or until `until`."""
         context.timeline.enter(SESSION_WAIT)
         began = self._loop.time()
         with context.long_wait:
-            while not session.is_served_by(replica, seen):
+            while not have_arrived():
                 self.proposer.check_serving()
                 now = self._loop.time()
                 if now >= until:
@@ -269,8 +256,6 @@ class LocalReplicas(Subsystem):
                 await wait_for_change(
                     self._loop.create_future(), min(until, wake_at), [replica.waiters], register
                 )
-                if seen is not None:
-                    session.check_history(replica, seen)
         context.timeline.enter(REPLY)
 
     # ---- response metadata ---------------------------------------------------------------------------------

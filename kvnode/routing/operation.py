@@ -41,7 +41,6 @@ from kvnode.errors import (
 from kvnode.invariant import InvariantViolated
 from kvnode.observability.activity import Activity
 from kvnode.observability.stages import ADMISSION, DISK_READ, LEADER_WAIT, READ_INDEX, REPLY
-from kvnode.protocol.eventual.seen import Vector
 from kvnode.protocol.eventual.write import Ttl, Write
 from kvnode.protocol.waiter import Waiter
 from kvnode.routing.forwarder import Forwarder
@@ -151,7 +150,6 @@ class Operation(Expiring, Generic[R]):
         """True if the client cannot retry, so that the operation also waits out this node's own troubles."""
         self.retries: Retries | None = None
         """The failed attempts, if there are any."""
-        self._has_waited_for_pending = False
         self.has_large_token = False
         """True if building the response is expensive because of the request's session token."""
         self._has_prefetched = False
@@ -261,24 +259,6 @@ class Operation(Expiring, Generic[R]):
         """Await `wait()` in a task. Then call `then` with its result, or else `advance`."""
         self.services.driver.hurry()  # A deferred entry may release the lock that this operation waits for.
         self._step = self.services.driver.loop.create_task(deliver(wait, partial(self.resume, then)))
-
-    def waits_for_pending(self, seen: dict[Shard, Vector]) -> bool:
-        """Return False if a strong write may proceed. Otherwise wait briefly, and then call `advance`.
-
-        A write that depends on the state must not overtake the eventual writes that its client has `seen`.
-        """
-        local = self.services.local
-        behind: list[tuple[Replica, Vector]] = []
-        for shard, writes in seen.items():
-            replica = local.replicas.get(shard)
-            if replica is not None and local.lacks_at_leader(replica, writes):
-                behind.append((replica, writes))
-        if self._has_waited_for_pending or not behind:
-            return False
-        self.context.check_may_block("its client's earlier eventual writes")
-        self._has_waited_for_pending = True
-        self.wait(partial(local.wait_for_arrival, behind, self.context))
-        return True
 
     def defer(self, kind: str, then: Callable[[None], None] | None = None) -> None:
         """Wait in the `WorkQueue` behind the user's requests of this kind. Then call `then` or `advance`."""

@@ -43,7 +43,10 @@ class DeletePrefixPage(StrongWrite):
         )
         if not self._command.start:
             self.after = session.pending_seen(
-                request.session, request.seen, shard, services.shard_map.generation
+                request.session,
+                session.position_in(request.seen, shard),
+                shard,
+                services.shard_map.generation,
             )
 
     def locks_in(self, replica: Replica) -> Locks:

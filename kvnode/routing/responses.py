@@ -52,11 +52,12 @@ class Responses:
         revision: Index | None = None,
         writes: dict[Origin, int] | None = None,
         hlc: Hlc = 0,
+        keys: int = 0,
     ) -> Served:
         """Return the `Served` metadata of an operation.
 
-        `revision` is the revision that the operation saw, by default the applied index. `writes` and `hlc`
-        are passed to `session.advance`.
+        `revision` is the revision that the operation saw, by default the applied index. The arguments
+        after it are passed to `session.advance`.
         """
         applied = replica.applied
         staleness_ms: int | None = 0
@@ -72,7 +73,7 @@ class Responses:
             revision=applied,
             hlc=self._clock(),
             staleness_ms=staleness_ms,
-            session=session.advance(token, replica, self._map.generation, seen, writes, hlc),
+            session=session.advance(token, replica, self._map.generation, seen, writes, hlc, keys),
             epoch=self._map.epoch,
             degraded=self._degradation.cause is not None,
         )

@@ -10,13 +10,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+import xxhash
 from google.protobuf.message import DecodeError
 
 from kvnode import limits, rules
-from kvnode.codec.messages import OriginPosition, SessionPosition, SessionToken
+from kvnode.codec.messages import AwaitedWrite, OriginPosition, SessionPosition, SessionToken
 from kvnode.codec.protobuf import UNLIMITED
 from kvnode.errors import InvalidRequest, SessionLost
-from kvnode.protocol.eventual.seen import NOTHING_SEEN, Seen, Vector, including
+from kvnode.protocol.eventual.seen import NOTHING_SEEN, Seen, Vector, including, origin_of
 from kvnode.protocol.raft.validation import NUMBER_MAX
 from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.replica import Replica
@@ -112,15 +113,19 @@ def _merge_positions(positions: list[SessionPosition]) -> SessionPosition:
         history=max(p.history for p in positions),
         generation=max(p.generation for p in positions),
     )
-    needed: dict[Origin, int] = {}
-    for origin in (o for p in positions for o in p.origins):
-        known = Origin(origin.node, origin.incarnation)
-        needed[known] = max(needed.get(known, 0), origin.sequence)
-    for known, sequence in needed.items():
-        merged.origins.append(
-            OriginPosition(node=known.node, incarnation=known.incarnation, sequence=sequence)
-        )
+    merged.origins = _merge_origins([origin for p in positions for origin in p.origins])
     return merged
+
+
+def _merge_origins(positions: list[OriginPosition]) -> list[OriginPosition]:
+    merged: dict[Origin, OriginPosition] = {}
+    for each in positions:
+        known = merged.setdefault(
+            origin_of(each), OriginPosition(node=each.node, incarnation=each.incarnation)
+        )
+        known.sequence = max(known.sequence, each.sequence)
+        known.keys |= each.keys
+    return list(merged.values())
 
 
 def is_of_other_generation(token: SessionToken, shard_map: ShardMap) -> bool:
@@ -170,10 +175,15 @@ def has_write(replica: Replica, origin: Origin, sequence: int) -> bool:
 def departed_origin(replica: Replica, seen: SessionPosition | None, shard_map: ShardMap) -> NodeName:
     """Return a former member whose write the session has seen and the replica lacks, or an empty string."""
     for each in [] if seen is None else seen.origins:
-        is_member = each.node in shard_map.members or each.node in replica.raft.configuration.replicas
-        if not is_member and not has_write(replica, Origin(each.node, each.incarnation), each.sequence):
+        if is_lost(replica, each, shard_map):
             return each.node
     return ""
+
+
+def is_lost(replica: Replica, write: OriginPosition, shard_map: ShardMap) -> bool:
+    """Return True if the replica lacks a write whose origin has left the cluster."""
+    is_member = write.node in shard_map.members or write.node in replica.raft.configuration.replicas
+    return not is_member and not has_write(replica, origin_of(write), write.sequence)
 
 
 def write_lost(shard: Shard, origin: NodeName) -> SessionLost:
@@ -199,10 +209,33 @@ def seen_by(
     return client if own is None else _merge_positions([own, client])
 
 
-def pending_seen(token: bytes, client: list[SessionPosition], shard: Shard, generation: int) -> Vector:
+def position_in(client: list[SessionPosition], shard: Shard) -> SessionPosition | None:
+    """Return the shard's position in the repeated field `seen` of a request."""
+    return next((each for each in client[: limits.SHARDS_MAX] if each.shard == shard), None)
+
+
+def pending_seen(token: bytes, client: SessionPosition | None, shard: Shard, generation: int) -> Vector:
     """Return the eventual writes that the client of a strong write has seen in a shard."""
-    position = next((each for each in client[: limits.SHARDS_MAX] if each.shard == shard), None)
-    return preceding(seen_by(token, position, shard, generation)).after
+    return preceding(seen_by(token, client, shard, generation)).after
+
+
+def filter_of(key: bytes) -> int:
+    """Return the `OriginPosition.keys` that contains one key (Bloom, CACM 1970, with three hashes)."""
+    digest: int = xxhash.xxh32_intdigest(key)
+    return 1 << (digest & 63) | 1 << (digest >> 6 & 63) | 1 << (digest >> 12 & 63)
+
+
+def own_writes(
+    token: bytes, client: SessionPosition | None, shard: Shard, generation: int, keys: dict[bytes, None]
+) -> list[AwaitedWrite]:
+    """Return the eventual writes of these keys that a client or its session has made and not seen applied."""
+    found: list[AwaitedWrite] = []
+    if client is not None and client.shard == shard and client.generation == generation:
+        found = [each for each in client.awaited[: limits.AWAITED_WRITES_MAX] if each.key in keys]
+    own = parsed(token).positions.get(shard) if len(token) else None
+    for write in [] if own is None else own.origins[-rules.SEEN_NODES_MAX :]:
+        found += [AwaitedWrite(key=key, write=write) for key in keys if not filter_of(key) & ~write.keys]
+    return found[: limits.AWAITED_WRITES_MAX]
 
 
 def preceding(seen: SessionPosition | None, me: NodeName = "") -> Seen:
@@ -226,21 +259,28 @@ def advance(
     revision: Index,
     writes: dict[Origin, int] | None,
     hlc: Hlc,
+    keys: int = 0,
 ) -> bytes:
     """Return the session token after an operation on the replica's shard.
 
-    The operation saw `revision`, the pending eventual `writes`, and a version with the timestamp `hlc`.
+    The operation saw `revision`, the pending eventual `writes`, and a version with the timestamp `hlc`. If it
+    has made those writes itself, `keys` is the filter of their key.
     """
+    needed: list[OriginPosition] = []
+    if writes is not None:
+        for origin, sequence in writes.items():
+            needed.append(
+                OriginPosition(node=origin.node, incarnation=origin.incarnation, sequence=sequence, keys=keys)
+            )
     if not token:
-        return _encode(replica, generation, revision, writes, hlc)
+        return _encode(replica, generation, revision, needed, hlc)
     replica.machine.meter.total += work_of(token)
     known = parsed(token).positions.copy()
     seen = known.pop(replica.shard, None) or SessionPosition()
-    needed = {Origin(o.node, o.incarnation): o.sequence for o in seen.origins}
-    for origin, sequence in (writes or {}).items():
-        needed[origin] = max(needed.get(origin, 0), sequence)
     others = SessionToken(positions=list(known.values())).encode()
-    return others + _encode(replica, generation, max(seen.revision, revision), needed, max(seen.hlc, hlc))
+    return others + _encode(
+        replica, generation, max(seen.revision, revision), seen.origins + needed, max(seen.hlc, hlc)
+    )
 
 
 def merge(tokens: Iterable[bytes]) -> bytes:
@@ -250,23 +290,20 @@ def merge(tokens: Iterable[bytes]) -> bytes:
 
 
 def _encode(
-    replica: Replica, generation: int, revision: Index, needed: dict[Origin, int] | None, hlc: Hlc
+    replica: Replica, generation: int, revision: Index, needed: list[OriginPosition], hlc: Hlc
 ) -> bytes:
     """Encode a token with a single position."""
     origins: list[OriginPosition] = []
-    if needed is not None:
-        for origin, sequence in needed.items():
-            # The applied index covers every write that this replica has applied.
-            if replica.machine.eventual.sequenced.reflects(origin, sequence):
-                revision = max(revision, replica.applied)
-            else:
-                origins.append(
-                    OriginPosition(node=origin.node, incarnation=origin.incarnation, sequence=sequence)
-                )
+    for each in needed:
+        # The applied index covers every write that this replica has applied.
+        if replica.machine.eventual.sequenced.reflects(origin_of(each), each.sequence):
+            revision = max(revision, replica.applied)
+        else:
+            origins.append(each)
     seen = SessionPosition(
         shard=replica.shard,
         revision=revision,
-        origins=origins,
+        origins=_merge_origins(origins) if len(origins) > 1 else origins,
         hlc=hlc,
         history=replica.machine.generation,
         generation=generation,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from kvnode.codec.messages import (
+    AwaitedWrite,
     BatchOperation,
     BatchResult,
     Command,
@@ -32,6 +33,7 @@ from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
 from kvnode.routing.operation import Operation, Services
+from kvnode.routing.own_writes import AwaitOwnWrites
 from kvnode.routing.planner import Forward, Serve, WaitForLeader, WaitForLock
 from kvnode.routing.responses import add_text
 from kvnode.runtime.request_context import RequestContext
@@ -39,7 +41,7 @@ from kvnode.shard.apply_result import ApplyResult
 from kvnode.shard.client_sessions import TxnResult, WriteResult
 from kvnode.shard.counters import number_of
 from kvnode.shard.evaluate import keeps_ttl
-from kvnode.shard.read import stored_ttl_ms
+from kvnode.shard.read import with_seen_ttl
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import DATA, RowSet
 from kvnode.shard.row_spans import rows_of
@@ -72,13 +74,18 @@ class StrongWrite(Operation[bytes]):
         self._shard = shard
         self._priority: Txn | None = None
         self.after = NOTHING_SEEN.after
-        """The eventual writes that the client has seen. The entry either replaces them or waits for them."""
+        """The eventual writes that the client has seen, which an unconditional write replaces."""
+        self.awaited: list[AwaitedWrite] | None = None
+        """The client's eventual writes that must be in the log first."""
 
-    def set_after(self, token: bytes, seen: SessionPosition | None) -> None:
-        """Set `after` from the fields `session` and `seen` of a request for one key."""
+    def set_seen(self, key: bytes, token: bytes, seen: SessionPosition | None, *, is_blind: bool) -> None:
+        """Use the fields `session` and `seen` of a request for one key."""
         if seen is not None or len(token):
             generation = self.services.shard_map.generation
-            self.after = session.preceding(session.seen_by(token, seen, self._shard, generation)).after
+            if is_blind:
+                self.after = session.pending_seen(token, seen, self._shard, generation)
+            else:
+                self.awaited = session.own_writes(token, seen, self._shard, generation, {key: None})
 
     def locks_in(self, replica: Replica) -> Locks:
         """Return the locks that must be free."""
@@ -100,10 +107,9 @@ class StrongWrite(Operation[bytes]):
         if self.services.prefetcher.is_cold and self.waits_for_disk(self._rows_at_leader()):
             return
         plan = self.services.planner.plan_write(self._shard, self.locks_in)
-        if self.after and isinstance(plan, (Serve, WaitForLock)) and not self.command().after:
-            if self.waits_for_pending({self._shard: self.after}):
-                return
-        if isinstance(plan, Serve):
+        if self.awaited and isinstance(plan, (Serve, WaitForLock)):
+            self.run(AwaitOwnWrites(self.services, self.context, self._shard, self.awaited), self._on_arrived)
+        elif isinstance(plan, Serve):
             self.propose(plan.replica, self.command())
         elif isinstance(plan, Forward):
             self.forward(
@@ -117,6 +123,10 @@ class StrongWrite(Operation[bytes]):
             self._priority = self._priority or locks.new_priority()
             until_free = partial(locks.until_free, plan.replica, plan.wanted, self.context, self._priority)
             self.wait(until_free, partial(self._on_turn, plan.replica))
+
+    def _on_arrived(self, _: None) -> None:
+        self.awaited = None
+        self.advance()
 
     def _rows_at_leader(self) -> dict[Shard, RowSet]:
         """Return the entry's rows. Loading them first keeps the entry from delaying those behind it."""
@@ -159,7 +169,8 @@ class Put(StrongWrite):
             services, context, "Put", request, services.shard_map.shard_of(request.key), request.request
         )
         self._put = request
-        self.set_after(request.session, request.seen)
+        is_blind = request.if_revision is None and not (request.keep_ttl or request.keep_value)
+        self.set_seen(request.key, request.session, request.seen, is_blind=is_blind)
 
     def locks_in(self, replica: Replica) -> Locks:
         """Return the lock on the key, which for a sequential put is its probable full name."""
@@ -178,8 +189,7 @@ class Put(StrongWrite):
             sequential=request.sequential,
             keep_ttl=request.keep_ttl,
         )
-        is_blind = request.if_revision is None and not request.keep_ttl
-        return Command(put=put, after=self.after if is_blind else [], request=request.request)
+        return Command(put=put, after=self.after, request=request.request)
 
     def response(self, replica: Replica, result: ApplyResult) -> Message:
         """Return a `PutResponse`."""
@@ -201,7 +211,8 @@ class Delete(StrongWrite):
             services, context, "Delete", request, services.shard_map.shard_of(request.key), request.request
         )
         self._delete = request
-        self.set_after(request.session, request.seen)
+        is_blind = request.if_revision is None and not request.previous
+        self.set_seen(request.key, request.session, request.seen, is_blind=is_blind)
 
     def locks_in(self, replica: Replica) -> Locks:
         """Return the lock on the key."""
@@ -211,9 +222,7 @@ class Delete(StrongWrite):
         """Return a `DeleteCommand`."""
         request = self._delete
         delete = DeleteCommand(key=request.key, if_revision=request.if_revision)
-        return Command(
-            delete=delete, after=self.after if request.if_revision is None else [], request=request.request
-        )
+        return Command(delete=delete, after=self.after, request=request.request)
 
     def response(self, replica: Replica, result: ApplyResult) -> Message:
         """Return a `DeleteResponse`."""
@@ -288,7 +297,7 @@ class Increment(StrongWrite):
             services, context, "Increment", request, services.shard_map.shard_of(request.key), request.request
         )
         self._increment = request
-        self.set_after(request.session, request.seen)
+        self.set_seen(request.key, request.session, request.seen, is_blind=False)
 
     def locks_in(self, replica: Replica) -> Locks:
         """Return the lock on the key."""
@@ -394,8 +403,8 @@ class EventualWrite(Operation[bytes]):
         seen = session.seen_by(request.session, request.seen, shard, self.services.shard_map.generation)
         if isinstance(request, IncrementRequest):
             number_of(request.key, replica.machine.rows.version(request.key))  # This raises `NotANumber`.
-        if ttl.keep and not ttl.ttl_ms:
-            ttl = Ttl(0, True, stored_ttl_ms(replica, request.key))
+        if ttl.keep or isinstance(request, IncrementRequest):
+            ttl = with_seen_ttl(replica, request.key, ttl)
         self.accept_eventual(replica, request.key, change, request.acks, seen, ttl)
 
     def on_accepted(self, replica: Replica, write: Write) -> None:
@@ -416,8 +425,15 @@ class EventualWrite(Operation[bytes]):
         request = self._request
         name = responses.operation_id(replica, write.sequence)
         served: Served = responses.served(
-            replica, EVENTUAL, request.session, None, {replica.me: write.sequence}, write.hlc
+            replica,
+            EVENTUAL,
+            request.session,
+            None,
+            {replica.me: write.sequence},
+            write.hlc,
+            session.filter_of(write.key),
         )
+        served.sequenced = replica.machine.eventual.sequenced[replica.me]
         if isinstance(request, PutRequest):
             self.finish(PutResponse(operation_id=name, acks=acks, served=served).encode())
         elif isinstance(request, DeleteRequest):

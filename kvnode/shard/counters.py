@@ -2,26 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from kvcommon.key_text import quote_key
 from kvnode.codec.messages import IncrementRequest
 from kvnode.errors import NotANumber
+from kvnode.protocol.counter_value import NUMBER_MAX, NUMBER_MIN, parse
 from kvnode.shard.version import Version
-from kvnode.types import Change
-
-NUMBER_MIN: Final = -(1 << 63)
-NUMBER_MAX: Final = (1 << 63) - 1
-DIGITS_MAX: Final = 19
-
-
-def parse(value: bytes) -> int | None:
-    """Return the integer that the value holds, or None if it is not a valid counter."""
-    digits = value[1:] if value[:1] == b"-" else value
-    if not digits.isdigit() or len(digits) > DIGITS_MAX:
-        return None
-    number = int(value)
-    return number if NUMBER_MIN <= number <= NUMBER_MAX else None
 
 
 def number_of(key: bytes, version: Version | None) -> int:
@@ -44,15 +29,3 @@ def added(request: IncrementRequest, number: int) -> int | None:
     low = NUMBER_MIN if request.min is None else request.min
     high = NUMBER_MAX if request.max is None else request.max
     return total if low <= total <= high else None
-
-
-def changed(version: Version | None, change: Change) -> bytes | None:
-    """Return the key's value after an eventual write.
-
-    Return None for a delete, and for an increment if the old value or the sum is not a valid counter.
-    """
-    if not isinstance(change, int):
-        return change
-    number = 0 if version is None or version.value is None else parse(version.value)
-    total = None if number is None else number + change
-    return b"%d" % total if total is not None and NUMBER_MIN <= total <= NUMBER_MAX else None

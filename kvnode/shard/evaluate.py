@@ -102,6 +102,8 @@ class Write:
         self.value = value
         self.old = old
         self.lifetime = lifetime
+        self.order: bytes | None = None
+        """The `Version.order`, or None for the default."""
 
     def staged_version(self, revision: Index, hlc: Hlc) -> Version:
         """Return the version that the write of a prepared transaction creates when it is applied.
@@ -218,6 +220,25 @@ def locks_of(part: TransactionPart | None, sequence_suffix: bytes = b"") -> Lock
             if interval not in ranges:
                 ranges.append(interval)
     return Locks(tuple(writes), tuple(reads) if reads else (), tuple(ranges))
+
+
+def dependent_keys(part: TransactionPart) -> dict[bytes, None]:
+    """Return the keys that the part names and whose state it uses, in either branch."""
+    operations = part.then + part.otherwise
+    keys = [compare.key for compare in part.compare]
+    prefixes: list[bytes] = []
+    for operation in operations:
+        if operation.get is not None:
+            keys.append(operation.get.key)
+        elif operation.increment is not None:
+            keys.append(operation.increment.key)
+        elif operation.range is not None:
+            prefixes.append(operation.range.prefix)
+        elif operation.put is not None and (operation.put.keep_ttl or operation.put.keep_value):
+            keys.append(operation.put.key)
+    if scanned := tuple(prefixes):
+        keys += [key for key in written_keys(operations) if key.startswith(scanned)]
+    return dict.fromkeys(keys)
 
 
 def can_never_match(rows: Rows, part: TransactionPart) -> bool:

@@ -8,18 +8,21 @@ from typing import Final
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits, rules
-from kvnode.codec.messages import WriteOrder
+from kvnode.codec.messages import OriginPosition, TransactionPart, WriteOrder
 from kvnode.errors import CorruptRow
 from kvnode.invariant import invariant
-from kvnode.protocol.eventual.conflict import HORIZON, NOT_A_NUMBER, Register, Superseded, note_replaced
-from kvnode.protocol.eventual.seen import Seen, Vector, union
+from kvnode.protocol.counter_value import plus
+from kvnode.protocol.eventual.conflict import HORIZON, Register, note_replaced
+from kvnode.protocol.eventual.content import Content
+from kvnode.protocol.eventual.seen import Seen, Vector, covers, origin_of, union
 from kvnode.protocol.eventual.watermarks import Watermarks
 from kvnode.protocol.eventual.write import Write, decode_write
 from kvnode.protocol.two_phase_commit.locks import WORK_COUNTED_MIN, Locks, LockTable
 from kvnode.shard.apply_result import Sequenced
 from kvnode.shard.blocked_writes import BlockedWrites
 from kvnode.shard.budget import write_cost
-from kvnode.shard.counters import changed
+from kvnode.shard.evaluate import Write as StrongWrite
+from kvnode.shard.evaluate import dependent_keys
 from kvnode.shard.event_buffer import Source
 from kvnode.shard.quarantine import Quarantine
 from kvnode.shard.row_layout import SUPERSEDED, WAITING, after_prefix
@@ -32,6 +35,8 @@ from kvnode.types import Hlc, Index, Origin, Term
 
 EVENTUAL: Final[int] = kv_pb2.EVENT_CAUSE_EVENTUAL
 _U64: Final = struct.Struct(">Q")
+NOTHING_ARRIVED: Final = Watermarks()
+"""Stands in for the watermarks while they also cover writes that a lock has blocked."""
 
 
 class EventualWrites:
@@ -99,12 +104,26 @@ class EventualWrites:
         note_replaced(order, seen, index)
         return order.encode()
 
+    def replace_seen(self, index: Index, part: TransactionPart, writes: list[StrongWrite]) -> None:
+        """Make a transaction's unconditional writes supersede the pending writes that its client has seen."""
+        if self._may_be_pending(part.after):
+            used = dependent_keys(part)
+            for write in writes:
+                if write.key not in used:
+                    write.order = self.order_after(index, write.old, part.after)
+
+    def is_outstanding(self, key: bytes, write: OriginPosition) -> bool:
+        """Return True if a write of the key is not in the log, and no later write has replaced it."""
+        origin = origin_of(write)
+        if self.sequenced.reflects(origin, write.sequence):
+            return False
+        archive = self._rows.archive
+        register = register_of(key, self._rows.version(key) or archive.get(key), archive)
+        awaits_ttl = any(gap.added is None for gap in register.order.gaps)
+        return awaits_ttl or not covers(register.order.replaced, origin, write.sequence)
+
     def _may_be_pending(self, seen: Vector) -> bool:
-        for latest in seen:
-            origin = Origin(latest.node, latest.incarnation)
-            if self.sequenced[origin] < latest.sequence or self.sequenced.has_before(origin):
-                return True
-        return False
+        return bool(seen) and (bool(self.blocked) or any(self.sequenced.lacks(latest) for latest in seen))
 
     def sequence_all(self, index: Index, term: Term, now: Hlc, writes: list[Write]) -> Sequenced:
         """Sequence the writes of one entry. This modifies them."""
@@ -154,21 +173,16 @@ class EventualWrites:
         self._writer.events.source = source_of(write)
         # Clamp a timestamp from a fast clock to the leader's time plus the maximum clock skew.
         hlc = min(write.hlc, now + (rules.CLOCK_SKEW_MS_MAX << 16))
-        value = changed(old, write.change)
-        written = max(register.strong_index, register.order.place)
-        if write.kept_ttl_ms and written <= write.base and write.seen.committed < register.revision:
-            # Only an expiry that the write has not seen can have removed the TTL to keep.
-            write.ttl_ms = write.kept_ttl_ms
-        lost: Superseded | None
-        if write.adds and value is None:
-            lost = Superseded(NOT_A_NUMBER, register.revision)
-        else:
-            lost = register.add(write, write.place, 0, hlc, archive.forgotten)
+        register.now_ms = self._rows.expiry.lease_time_ms
+        arrived = self.sequenced if write.place == index else NOTHING_ARRIVED
+        lost = register.add(write, write.place, 0, hlc, write.waited_ms, arrived)
         if lost is not None or self._writer.events.source.traceparent:
             self.settled.append(Settled(write, index, lost))
         if lost is None:
-            self._write(index, write, value, old, register)
+            self._write(index, write, old, register)
             return
+        change = write.change
+        value = plus(register.content.value, change) if isinstance(change, int) else change
         self._writer.events.add(index, key, encode_version(value, hlc=hlc), None, lost)
         self._remember_superseded(SupersededRecord(write.origin, write.sequence, key, index, lost, hlc))
         if lost.reason == HORIZON:
@@ -176,23 +190,22 @@ class EventualWrites:
         if known is not None and register.order.overtaken_at == write.place:
             self._writer.set_order(key, known, register.order.encode(), is_archived=old is None)
 
-    def _write(
-        self, index: Index, write: Write, value: bytes | None, old: Version | None, register: Register
-    ) -> None:
-        ttl_ms = None if value is None else write.ttl_left_ms
-        expires, lease = self._rows.expiry.lifetime(ttl_ms or 0, 0, old if write.keep_ttl else None)
-        has_expired = ttl_ms == 0 and not (expires or lease)
+    def _write(self, index: Index, write: Write, old: Version | None, register: Register) -> None:
+        content = register.content
+        if old is None or content.expires != old.expires:  # A stored TTL ends with an event of its own.
+            content = content.at(register.now_ms)
+        register.order.ttl_id = 0 if content.ttl_id == content.expires else content.ttl_id
         self._writer.write(
             write.key,
-            None if has_expired else value,
+            content.value,
             old,
             revision=index,
             hlc=register.hlc,
             strong_index=register.strong_index,
-            node=write.origin.node,
-            incarnation=write.origin.incarnation,
-            expires=expires,
-            lease=lease,
+            node=register.origin.node,
+            incarnation=register.origin.incarnation,
+            expires=content.expires,
+            lease=content.lease,
             order=register.order.encode(),
         )
         self.recent.append((write.origin, write.sequence, index, write.key))
@@ -253,9 +266,14 @@ def register_of(key: bytes, version: Version | None, archive: TombstoneArchive) 
             order.replaced = union(order.replaced, seen)
             order.overtaken_at = max(order.overtaken_at, deletion.revision)
     if version is None:  # Any forgotten tombstone may have been that of this key.
-        return Register(0, Origin("", 0), 0, archive.forgotten, order)
-    origin = Origin(version.node, version.incarnation)
-    return Register(version.hlc, origin, version.revision, version.strong_revision, order)
+        register = Register(0, Origin("", 0), 0, archive.forgotten, order)
+    else:
+        origin = Origin(version.node, version.incarnation)
+        register = Register(version.hlc, origin, version.revision, version.strong_revision, order)
+        register.content = Content(version.value, version.expires, version.lease, order.ttl_id)
+        register.created = version.create_revision
+    register.forgotten = archive.forgotten
+    return register
 
 
 def source_of(write: Write) -> Source:

@@ -158,6 +158,7 @@ class PreparedTransactions:
             branch = part.then if end.succeeded else part.otherwise
             first_event = len(self._writer.events.keys)
             writes = effects_of(branch, self._rows, prepared.versions)
+            self._eventual.replace_seen(index, part, writes)
             self._writer.write_all(writes, revision=prepared.index, hlc=end.committed_at)
             self._writer.events.on_committed(prepared.index, first_event)
         if self._eventual.blocked:

@@ -6,9 +6,10 @@ from functools import partial
 from typing import Final
 
 from kvnode import limits, rules
-from kvnode.shard.counters import changed
-from kvnode.shard.eventual_writes import register_of
+from kvnode.protocol.eventual.write import Ttl
+from kvnode.shard.eventual_writes import NOTHING_ARRIVED, register_of
 from kvnode.shard.replica import Replica
+from kvnode.shard.row_writer import ttl_id_of
 from kvnode.shard.version import Version, decode_version
 from kvnode.types import Origin
 
@@ -76,11 +77,19 @@ def _certain_ttl_ms(replica: Replica, version: Version) -> int | None:
     )
 
 
-def stored_ttl_ms(replica: Replica, key: bytes) -> int:
-    """Return the remaining TTL of a key without its pending writes, or 0 if it has none or has expired."""
+def with_seen_ttl(replica: Replica, key: bytes, ttl: Ttl) -> Ttl:
+    """Complete the options of a write that builds on a key with the TTL that the key has on this replica."""
     version = replica.machine.rows.version(key)
-    ttl_ms = None if version is None else _stored(replica, version, True).ttl_ms
-    return 0 if ttl_ms is None else ttl_ms + 1
+    deciding = replica.pending_writes.last_deciding_ttl(key, replica.monotonic())
+    if deciding is not None:
+        write, age_ms = deciding
+        if not write.ttl_ms:
+            return ttl
+        return Ttl(ttl.ttl_ms, ttl.keep, max(0, write.ttl_ms + 1 - age_ms), write.hlc)
+    if version is None or not (version.expires or version.lease):
+        return ttl
+    left_ms = _stored(replica, version, True).ttl_ms
+    return Ttl(ttl.ttl_ms, ttl.keep, 0 if left_ms is None else left_ms + 1, ttl_id_of(version))
 
 
 def _overlay(
@@ -97,26 +106,30 @@ def _overlay(
     replica.machine.meter.total += len(writes)
     archive = replica.machine.rows.archive
     register = register_of(key, archive.get(key) if version is None else version, archive)
-    left_ms: int | None = None
-    if version is not None and stored is not None:
-        left_ms = _certain_ttl_ms(replica, version) if stored.ttl_ms is None else stored.ttl_ms
+    now_ms = replica.machine.expiry.lease_time_ms
+    stored_ms = None if stored is None else stored.ttl_ms
+    if version is not None and version.expires:
+        now_ms = (
+            version.expires
+            - 1
+            - ((_certain_ttl_ms(replica, version) or 0) if stored_ms is None else stored_ms)
+        )
+    register.now_ms = now_ms
+    arrived = NOTHING_ARRIVED if writes[0][0].place else replica.machine.eventual.sequenced
     sources: dict[Origin, int] = {}
     for write, age_ms in writes:
-        had_expired = left_ms is not None and left_ms + age_ms < 0
-        value = changed(None if had_expired else version, write.change)
-        if write.adds and value is None:
-            continue
+        if not register.content.has_ttl_seen_by(write):
+            register.content = register.content.at(now_ms - age_ms)
         place = write.place or _NOT_IN_LOG
-        if register.add(write, place, replica.raft.term, write.hlc, archive.forgotten) is None:
+        if register.add(write, place, replica.raft.term, write.hlc, age_ms, arrived) is None:
             sources[write.origin] = write.sequence
-            version = Version(value, hlc=write.hlc)
-            if had_expired or left_ms is None or not write.keep_ttl:
-                left_ms = write.ttl_ms - age_ms if write.ttl_ms else None
-    if version is None or not sources:
+    if not sources:
         return stored
-    if left_ms is not None and left_ms < 0:
-        return VisibleVersion(Version(None, hlc=version.hlc), sources)
-    return VisibleVersion(version, sources, left_ms)
+    content = register.content.at(now_ms)
+    left_ms = content.expires - 1 - now_ms if content.expires else None
+    return VisibleVersion(
+        Version(content.value, hlc=register.hlc), sources, stored_ms if content.lease else left_ms
+    )
 
 
 def _has_value(visible: VisibleVersion | None) -> bool:

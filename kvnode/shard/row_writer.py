@@ -25,16 +25,21 @@ _U64: Final = struct.Struct(">Q")
 _hash: Final[Callable[[bytes, int], int]] = xxhash.xxh3_64_intdigest
 
 
-def inherited_order(old: Version | None) -> bytes:
-    """Return the part of a version's `order` that still matters after a strong write."""
+def inherited_order(old: Version | None, expires: int = 0) -> bytes:
+    """Return the part of a version's `order` that still matters after a strong write with this expiry."""
     if old is None or not len(old.order):
         return b""
     order = WriteOrder.decode(old.order)
-    return (
-        WriteOrder(replaced=order.replaced, overtaken_at=order.overtaken_at).encode()
-        if order.replaced
-        else b""
-    )
+    return WriteOrder(
+        replaced=order.replaced,
+        overtaken_at=order.overtaken_at if order.replaced else 0,
+        ttl_id=order.ttl_id if expires and expires == old.expires else 0,
+    ).encode()
+
+
+def ttl_id_of(version: Version) -> int:
+    """Return the number that identifies a version's TTL or lease, or 0 if it has neither."""
+    return (WriteOrder.decode(version.order).ttl_id or version.expires) if version.expires else version.lease
 
 
 class RowWriter:
@@ -93,18 +98,28 @@ class RowWriter:
             strong_index=place,
             expires=expires,
             lease=lease,
-            order=inherited_order(old) if order is None else order,
+            order=inherited_order(old, expires) if order is None else order,
         )
 
     def write_all(self, writes: list[StrongWrite], *, revision: Index, hlc: Hlc) -> None:
         """Apply strong writes in order."""
         for write in writes:
-            self.write_strong(write.key, write.value, write.old, write.lifetime, revision=revision, hlc=hlc)
+            self.write_strong(
+                write.key,
+                write.value,
+                write.old,
+                write.lifetime,
+                revision=revision,
+                hlc=hlc,
+                order=write.order,
+            )
 
     def expire(self, index: Index, key: bytes, old: Version) -> None:
         """Delete a key whose TTL or lease has ended."""
         # Order the delete directly after the expiring version. An eventual write that would have replaced
         # that version is then not superseded by the expiry.
+        order = WriteOrder.decode(old.order)
+        order.ttl_id = ttl_id_of(old)
         self.write(
             key,
             None,
@@ -114,7 +129,7 @@ class RowWriter:
             strong_index=old.strong_revision,
             node=old.node,
             incarnation=old.incarnation,
-            order=old.order,
+            order=order.encode(),
         )
 
     def write(

@@ -91,7 +91,6 @@ class Sequencer:
             room_bytes,
             self._work_of,
             now,
-            is_urgent,
         )
         if writes:
             if room is not None:

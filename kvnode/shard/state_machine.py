@@ -427,7 +427,9 @@ class StateMachine:
         lease = self._grant_new_lease(index, command, branch, results)
         if lease and request is not None:
             self.expiry.grants.add(lease, request)
-        self._writer.write_all(effects_of(branch, self.rows, reads.versions), revision=index, hlc=now)
+        writes = effects_of(branch, self.rows, reads.versions)
+        self.eventual.replace_seen(index, part, writes)
+        self._writer.write_all(writes, revision=index, hlc=now)
         read_at = [SessionPosition(revision=index)]  # The router adds the shard's number.
         response = TxnResponse(succeeded=succeeded, results=results, read_at=read_at)
         return TxnResult(response.encode())

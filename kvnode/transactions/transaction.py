@@ -6,13 +6,20 @@ the leader of the anchor shard. A read-only transaction is first tried without l
 
 from __future__ import annotations
 
-from kvnode.codec.messages import Command, TransactCommand, TransactionPart, TxnRequest, TxnResponse
+from kvnode.codec.messages import (
+    AwaitedWrite,
+    Command,
+    TransactCommand,
+    TransactionPart,
+    TxnRequest,
+    TxnResponse,
+)
 from kvnode.codec.protobuf import Message
 from kvnode.errors import InvalidRequest, KvnodeError
-from kvnode.protocol.eventual.seen import Vector
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing import session
 from kvnode.routing.operation import Operation, Services
+from kvnode.routing.own_writes import AwaitOwnWrites
 from kvnode.routing.planner import Forward, Read, Serve, WaitForLeader
 from kvnode.routing.reads import ShardRead
 from kvnode.routing.responses import add_text
@@ -20,7 +27,7 @@ from kvnode.routing.writes import StrongWrite, reused_request_id
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.apply_result import ApplyResult
 from kvnode.shard.client_sessions import TxnResult
-from kvnode.shard.evaluate import ReadSet, locks_of
+from kvnode.shard.evaluate import ReadSet, dependent_keys, locks_of
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import RowSet
 from kvnode.shard.row_spans import rows_of_part
@@ -47,6 +54,22 @@ class Transaction(Operation[bytes]):
         self.is_repeatable = self._parts.reads_only or request.request is not None
         # If a read of several shards was forwarded, the entry node has already tried it without locks.
         self._is_lock_free = self._parts.reads_only and (len(self._parts.parts) == 1 or not context.hops)
+        self._own_writes: list[tuple[Shard, list[AwaitedWrite]]] = []
+        if request.seen or (self.is_write and len(request.session)):
+            self._use_seen()
+
+    def _use_seen(self) -> None:
+        """Let each part replace or await the eventual writes that the client has seen."""
+        waits = not (self.is_write and self.context.hops)  # The entry node has waited before it forwarded.
+        token = self._request.session
+        generation = self.services.shard_map.generation
+        for shard, part in self._parts.parts.items():
+            seen = session.position_in(self._request.seen, shard)
+            part.after = session.pending_seen(token, seen, shard, generation)
+            if waits and (
+                awaited := session.own_writes(token, seen, shard, generation, dependent_keys(part))
+            ):
+                self._own_writes.append((shard, awaited))
 
     def advance(self) -> None:
         """Run the transaction in the cheapest way that has not failed yet."""
@@ -55,7 +78,10 @@ class Transaction(Operation[bytes]):
         request = self._request
         parts = self._parts
         anchor = parts.anchor
-        if len(parts.parts) == 1 and not parts.reads_only:
+        if self._own_writes:
+            shard, awaited = self._own_writes[-1]
+            self.run(AwaitOwnWrites(services, context, shard, awaited), self._on_arrived)
+        elif len(parts.parts) == 1 and not parts.reads_only:
             self.run(_Transact(services, context, request, anchor, parts.parts[anchor]), self._on_response)
         elif len(parts.parts) == 1 and self._is_lock_free:
             self.run(
@@ -63,16 +89,12 @@ class Transaction(Operation[bytes]):
             )
         elif self._is_lock_free:
             self.run(CollectReads(services, context, self._coordinators.leaders, parts), self._on_response)
-        elif not self._waits_for_seen():
+        else:
             self._coordinate()
 
-    def _waits_for_seen(self) -> bool:
-        request = self._request
-        if not (request.seen or len(request.session)):
-            return False
-        return self.waits_for_pending(
-            {shard: _seen_in(self.services, request, shard) for shard in self._parts.parts}
-        )
+    def _on_arrived(self, _: None) -> None:
+        self._own_writes.pop()
+        self.advance()
 
     def _coordinate(self) -> None:
         request = self._request
@@ -123,10 +145,6 @@ class Transaction(Operation[bytes]):
             self.services.contention.release(self._request.turn)
 
 
-def _seen_in(services: Services, request: TxnRequest, shard: Shard) -> Vector:
-    return session.pending_seen(request.session, request.seen, shard, services.shard_map.generation)
-
-
 def _complete(request: TxnRequest, response: TxnResponse) -> TxnResponse:
     """Add the text fields, and make the last session token cover the request's token and all shards."""
     if len(response.served) > 1 or (response.served and len(request.session)):
@@ -157,7 +175,6 @@ class _Transact(StrongWrite):
         super().__init__(services, context, "Txn", request, shard, request.request)
         self._txn = request
         self._part = part
-        self.after = _seen_in(services, request, shard)
 
     def locks_in(self, replica: Replica) -> Locks:
         """Return the locks of both branches."""

@@ -189,9 +189,19 @@ def delayed_writes(log: Recorder) -> None:
     log.sequence("that has not seen the expiry", eventual(10, base=0))
     base = log.do(put={"key": b"kept", "ttl_ms": 100}).revision
     log.do(expire={}, age_ms=900)
-    kept = {"base": base, "keep_ttl": True, "kept_ttl_ms": 50}
+    kept = {"base": base, "keep_ttl": True, "kept_ttl_ms": 50, "seen_ttl": 701}
     log.sequence("that keeps the TTL of an expired key", eventual(11, b"kept", **kept))
     log.sequence("that keeps the TTL of a replaced version", eventual(12, **kept | {"base": 0}))
+    window = {"key": b"n", "base": 0, "increment": 1, "ttl_ms": 500}
+    log.sequence("that begins a window", eventual(13, hlc=NOW, waited_ms=100, **window))
+    log.sequence("in the window", eventual(14, seen_ttl=NOW, kept_ttl_ms=9, **window))
+    log.sequence("of another, ended window", eventual(1, node="c", waited_ms=501, **window))
+    log.sequence("that ends the window", eventual(15, hlc=NOW + 1, seen_ttl=NOW, **window))
+    for number in range(1, rules.WRITE_GAPS_MAX + 2):
+        log.sequence("after a gap", eventual(15 + number, b"gap", increment=1, after=_vector(d=number)))
+    for number in range(1, rules.WRITE_GAPS_MAX + 2):
+        log.sequence("into a gap", eventual(number, b"gap", b"100", node="d", base=0, hlc=NOW + 99))
+    log.do("after pending increments", transact={"part": {"then": [put(b"n")], "after": _vector(c=2)}})
     log.do(retire={"node": "b", "incarnation": 1})
 
 

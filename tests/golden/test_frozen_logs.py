@@ -13,7 +13,8 @@ import pytest
 from kvcommon import key_text
 from kvnode import cluster_version, rules
 from kvnode.codec.messages import Command
-from kvnode.shard import counters, evaluate, row_layout, version
+from kvnode.protocol import counter_value
+from kvnode.shard import evaluate, row_layout, version
 from kvnode.shard.growth import COMMANDS
 from kvnode.shard.keyspace import evaluate as keyspace_evaluate
 from kvnode.shard.keyspace.kinds import KINDS, is_logged
@@ -99,9 +100,9 @@ def test_swapped_flags_change_the_effects(monkeypatch: pytest.MonkeyPatch) -> No
 @pytest.mark.parametrize(
     ("module", "constant"),
     [
-        (counters, "DIGITS_MAX"),
-        (counters, "NUMBER_MAX"),
-        (counters, "NUMBER_MIN"),
+        (counter_value, "DIGITS_MAX"),
+        (counter_value, "NUMBER_MAX"),
+        (counter_value, "NUMBER_MIN"),
         (evaluate, "GREATER"),
         (key_text, "SHOWN_SIZE_BYTES_MAX"),
         (keyspace_evaluate, "COMPARE_LEASE"),

@@ -130,6 +130,8 @@ EXEMPT: dict[str, tuple[str, ...]] = {
         "ACKS_MAX",
         "MEMBER_NAME_SIZE_MAX",
         "SEEN_NODES_MAX",
+        "AWAITED_WRITES_MAX",
+        "WRITE_GAPS_MAX",
         "SESSION_TOKEN_SIZE_BYTES_MAX",
         "DEADLINE_S_MAX",
         "WATCH_STALENESS_MS_MIN",

@@ -119,7 +119,7 @@ WATCH_STATE_SYNCED: WatchState
 WATCH_STATE_ENDED: WatchState
 
 class Served(_message.Message):
-    __slots__ = ("node", "role", "consistency", "shard", "revision", "hlc", "staleness_ms", "session", "epoch", "degraded")
+    __slots__ = ("node", "role", "consistency", "shard", "revision", "hlc", "staleness_ms", "session", "epoch", "degraded", "sequenced")
     NODE_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
@@ -130,6 +130,7 @@ class Served(_message.Message):
     SESSION_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     DEGRADED_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCED_FIELD_NUMBER: _ClassVar[int]
     node: str
     role: Role
     consistency: Consistency
@@ -140,20 +141,31 @@ class Served(_message.Message):
     session: bytes
     epoch: int
     degraded: bool
-    def __init__(self, node: _Optional[str] = ..., role: _Optional[_Union[Role, str]] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., shard: _Optional[int] = ..., revision: _Optional[int] = ..., hlc: _Optional[int] = ..., staleness_ms: _Optional[int] = ..., session: _Optional[bytes] = ..., epoch: _Optional[int] = ..., degraded: bool = ...) -> None: ...
+    sequenced: int
+    def __init__(self, node: _Optional[str] = ..., role: _Optional[_Union[Role, str]] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., shard: _Optional[int] = ..., revision: _Optional[int] = ..., hlc: _Optional[int] = ..., staleness_ms: _Optional[int] = ..., session: _Optional[bytes] = ..., epoch: _Optional[int] = ..., degraded: bool = ..., sequenced: _Optional[int] = ...) -> None: ...
 
 class OriginPosition(_message.Message):
-    __slots__ = ("node", "incarnation", "sequence")
+    __slots__ = ("node", "incarnation", "sequence", "keys")
     NODE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
     node: str
     incarnation: int
     sequence: int
-    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., sequence: _Optional[int] = ...) -> None: ...
+    keys: int
+    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., sequence: _Optional[int] = ..., keys: _Optional[int] = ...) -> None: ...
+
+class AwaitedWrite(_message.Message):
+    __slots__ = ("key", "write")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    WRITE_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    write: OriginPosition
+    def __init__(self, key: _Optional[bytes] = ..., write: _Optional[_Union[OriginPosition, _Mapping]] = ...) -> None: ...
 
 class SessionPosition(_message.Message):
-    __slots__ = ("shard", "revision", "origins", "hlc", "history", "ordinal", "synced", "generation", "voted", "voted_ordinal")
+    __slots__ = ("shard", "revision", "origins", "hlc", "history", "ordinal", "synced", "generation", "voted", "voted_ordinal", "awaited")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
     ORIGINS_FIELD_NUMBER: _ClassVar[int]
@@ -164,6 +176,7 @@ class SessionPosition(_message.Message):
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     VOTED_FIELD_NUMBER: _ClassVar[int]
     VOTED_ORDINAL_FIELD_NUMBER: _ClassVar[int]
+    AWAITED_FIELD_NUMBER: _ClassVar[int]
     shard: int
     revision: int
     origins: _containers.RepeatedCompositeFieldContainer[OriginPosition]
@@ -174,7 +187,8 @@ class SessionPosition(_message.Message):
     generation: int
     voted: int
     voted_ordinal: int
-    def __init__(self, shard: _Optional[int] = ..., revision: _Optional[int] = ..., origins: _Optional[_Iterable[_Union[OriginPosition, _Mapping]]] = ..., hlc: _Optional[int] = ..., history: _Optional[int] = ..., ordinal: _Optional[int] = ..., synced: _Optional[int] = ..., generation: _Optional[int] = ..., voted: _Optional[int] = ..., voted_ordinal: _Optional[int] = ...) -> None: ...
+    awaited: _containers.RepeatedCompositeFieldContainer[AwaitedWrite]
+    def __init__(self, shard: _Optional[int] = ..., revision: _Optional[int] = ..., origins: _Optional[_Iterable[_Union[OriginPosition, _Mapping]]] = ..., hlc: _Optional[int] = ..., history: _Optional[int] = ..., ordinal: _Optional[int] = ..., synced: _Optional[int] = ..., generation: _Optional[int] = ..., voted: _Optional[int] = ..., voted_ordinal: _Optional[int] = ..., awaited: _Optional[_Iterable[_Union[AwaitedWrite, _Mapping]]] = ...) -> None: ...
 
 class SessionToken(_message.Message):
     __slots__ = ("positions",)

@@ -191,7 +191,7 @@ class DeletePrefixCommand(_message.Message):
     def __init__(self, prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., limit: _Optional[int] = ...) -> None: ...
 
 class EventualWrite(_message.Message):
-    __slots__ = ("node", "incarnation", "sequence", "hlc", "base", "key", "value", "deletion", "traceparent", "increment", "ttl_ms", "keep_ttl", "committed", "received", "received_term", "after", "skipped", "replaced_by", "is_pinned", "waited_ms", "place", "kept_ttl_ms")
+    __slots__ = ("node", "incarnation", "sequence", "hlc", "base", "key", "value", "deletion", "traceparent", "increment", "ttl_ms", "keep_ttl", "committed", "received", "received_term", "after", "skipped", "replaced_by", "is_pinned", "waited_ms", "place", "kept_ttl_ms", "seen_ttl")
     NODE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
@@ -214,6 +214,7 @@ class EventualWrite(_message.Message):
     WAITED_MS_FIELD_NUMBER: _ClassVar[int]
     PLACE_FIELD_NUMBER: _ClassVar[int]
     KEPT_TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    SEEN_TTL_FIELD_NUMBER: _ClassVar[int]
     node: str
     incarnation: int
     sequence: int
@@ -236,23 +237,48 @@ class EventualWrite(_message.Message):
     waited_ms: int
     place: int
     kept_ttl_ms: int
-    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., sequence: _Optional[int] = ..., hlc: _Optional[int] = ..., base: _Optional[int] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., deletion: bool = ..., traceparent: _Optional[str] = ..., increment: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., keep_ttl: bool = ..., committed: _Optional[int] = ..., received: _Optional[int] = ..., received_term: _Optional[int] = ..., after: _Optional[_Iterable[_Union[_kv_pb2.OriginPosition, _Mapping]]] = ..., skipped: _Optional[int] = ..., replaced_by: _Optional[int] = ..., is_pinned: bool = ..., waited_ms: _Optional[int] = ..., place: _Optional[int] = ..., kept_ttl_ms: _Optional[int] = ...) -> None: ...
+    seen_ttl: int
+    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., sequence: _Optional[int] = ..., hlc: _Optional[int] = ..., base: _Optional[int] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., deletion: bool = ..., traceparent: _Optional[str] = ..., increment: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., keep_ttl: bool = ..., committed: _Optional[int] = ..., received: _Optional[int] = ..., received_term: _Optional[int] = ..., after: _Optional[_Iterable[_Union[_kv_pb2.OriginPosition, _Mapping]]] = ..., skipped: _Optional[int] = ..., replaced_by: _Optional[int] = ..., is_pinned: bool = ..., waited_ms: _Optional[int] = ..., place: _Optional[int] = ..., kept_ttl_ms: _Optional[int] = ..., seen_ttl: _Optional[int] = ...) -> None: ...
 
 class WriteOrder(_message.Message):
-    __slots__ = ("sequence", "place", "seen", "overtaken", "overtaken_at", "replaced")
+    __slots__ = ("sequence", "place", "seen", "overtaken", "overtaken_at", "replaced", "ttl_id", "gaps")
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     PLACE_FIELD_NUMBER: _ClassVar[int]
     SEEN_FIELD_NUMBER: _ClassVar[int]
     OVERTAKEN_FIELD_NUMBER: _ClassVar[int]
     OVERTAKEN_AT_FIELD_NUMBER: _ClassVar[int]
     REPLACED_FIELD_NUMBER: _ClassVar[int]
+    TTL_ID_FIELD_NUMBER: _ClassVar[int]
+    GAPS_FIELD_NUMBER: _ClassVar[int]
     sequence: int
     place: int
     seen: int
     overtaken: _containers.RepeatedCompositeFieldContainer[_kv_pb2.OriginPosition]
     overtaken_at: int
     replaced: _containers.RepeatedCompositeFieldContainer[_kv_pb2.OriginPosition]
-    def __init__(self, sequence: _Optional[int] = ..., place: _Optional[int] = ..., seen: _Optional[int] = ..., overtaken: _Optional[_Iterable[_Union[_kv_pb2.OriginPosition, _Mapping]]] = ..., overtaken_at: _Optional[int] = ..., replaced: _Optional[_Iterable[_Union[_kv_pb2.OriginPosition, _Mapping]]] = ...) -> None: ...
+    ttl_id: int
+    gaps: _containers.RepeatedCompositeFieldContainer[WriteGap]
+    def __init__(self, sequence: _Optional[int] = ..., place: _Optional[int] = ..., seen: _Optional[int] = ..., overtaken: _Optional[_Iterable[_Union[_kv_pb2.OriginPosition, _Mapping]]] = ..., overtaken_at: _Optional[int] = ..., replaced: _Optional[_Iterable[_Union[_kv_pb2.OriginPosition, _Mapping]]] = ..., ttl_id: _Optional[int] = ..., gaps: _Optional[_Iterable[_Union[WriteGap, _Mapping]]] = ...) -> None: ...
+
+class WriteGap(_message.Message):
+    __slots__ = ("awaited", "place", "before", "before_place", "before_hlc", "added", "expires", "replaces_ttl")
+    AWAITED_FIELD_NUMBER: _ClassVar[int]
+    PLACE_FIELD_NUMBER: _ClassVar[int]
+    BEFORE_FIELD_NUMBER: _ClassVar[int]
+    BEFORE_PLACE_FIELD_NUMBER: _ClassVar[int]
+    BEFORE_HLC_FIELD_NUMBER: _ClassVar[int]
+    ADDED_FIELD_NUMBER: _ClassVar[int]
+    EXPIRES_FIELD_NUMBER: _ClassVar[int]
+    REPLACES_TTL_FIELD_NUMBER: _ClassVar[int]
+    awaited: _kv_pb2.OriginPosition
+    place: int
+    before: _kv_pb2.OriginPosition
+    before_place: int
+    before_hlc: int
+    added: int
+    expires: int
+    replaces_ttl: bool
+    def __init__(self, awaited: _Optional[_Union[_kv_pb2.OriginPosition, _Mapping]] = ..., place: _Optional[int] = ..., before: _Optional[_Union[_kv_pb2.OriginPosition, _Mapping]] = ..., before_place: _Optional[int] = ..., before_hlc: _Optional[int] = ..., added: _Optional[int] = ..., expires: _Optional[int] = ..., replaces_ttl: bool = ...) -> None: ...
 
 class SequenceCommand(_message.Message):
     __slots__ = ("writes",)

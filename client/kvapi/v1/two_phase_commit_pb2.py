@@ -16,7 +16,7 @@ from kvapi.v1 import kv_pb2 as kvapi_dot_v1_dot_kv__pb2
 from kvapi.v1 import message_pb2 as kvapi_dot_v1_dot_message__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fkvapi/v1/two_phase_commit.proto\x12\x08kvapi.v1\x1a\x11kvapi/v1/kv.proto\x1a\x16kvapi/v1/message.proto\"*\n\rTransactionId\x12\r\n\x05start\x18\x01 \x01(\x06\x12\n\n\x02id\x18\x02 \x01(\x0c\"\xaf\x01\n\x0fTransactionPart\x12\"\n\x07\x63ompare\x18\x01 \x03(\x0b\x32\x11.kvapi.v1.Compare\x12&\n\x04then\x18\x02 \x03(\x0b\x32\x18.kvapi.v1.BatchOperation\x12+\n\totherwise\x18\x03 \x03(\x0b\x32\x18.kvapi.v1.BatchOperation\x12\x13\n\x0btraceparent\x18\x04 \x01(\t\x12\x0e\n\x06writer\x18\x05 \x01(\x0c\"2\n\x0cResultSource\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x13\n\x0bmerge_limit\x18\x02 \x01(\r\"a\n\x0eResponseLayout\x12$\n\x04then\x18\x01 \x03(\x0b\x32\x16.kvapi.v1.ResultSource\x12)\n\totherwise\x18\x02 \x03(\x0b\x32\x16.kvapi.v1.ResultSource\"\x9e\x02\n\x0ePrepareRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12,\n\x0btransaction\x18\x02 \x01(\x0b\x32\x17.kvapi.v1.TransactionId\x12\r\n\x05shard\x18\x03 \x01(\r\x12\x0e\n\x06\x61nchor\x18\x04 \x01(\r\x12\x14\n\x0cparticipants\x18\x05 \x03(\r\x12\'\n\x04part\x18\x06 \x01(\x0b\x32\x19.kvapi.v1.TransactionPart\x12\x0c\n\x04turn\x18\x07 \x01(\x0c\x12$\n\x07request\x18\x08 \x01(\x0b\x32\x13.kvapi.v1.RequestId\x12(\n\x06layout\x18\t \x01(\x0b\x32\x18.kvapi.v1.ResponseLayout\"\xb3\x02\n\x0fPrepareResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12)\n\x05state\x18\x02 \x01(\x0e\x32\x1a.kvapi.v1.TransactionState\x12\x0b\n\x03why\x18\x03 \x01(\t\x12\r\n\x05index\x18\x04 \x01(\x04\x12\x0f\n\x07matched\x18\x05 \x01(\x08\x12#\n\x04then\x18\x06 \x03(\x0b\x32\x15.kvapi.v1.BatchResult\x12(\n\totherwise\x18\x07 \x03(\x0b\x32\x15.kvapi.v1.BatchResult\x12\x0f\n\x07horizon\x18\x08 \x01(\x06\x12 \n\x06served\x18\t \x01(\x0b\x32\x10.kvapi.v1.Served\x12\x15\n\x08\x65xecuted\x18\n \x01(\x0cH\x00\x88\x01\x01\x42\x0b\n\t_executed\"\xe2\x01\n\rDecideRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12,\n\x0btransaction\x18\x02 \x01(\x0b\x32\x17.kvapi.v1.TransactionId\x12\x0e\n\x06\x61nchor\x18\x03 \x01(\r\x12\x0e\n\x06\x63ommit\x18\x04 \x01(\x08\x12\x11\n\tsucceeded\x18\x05 \x01(\x08\x12$\n\x07request\x18\x06 \x01(\x0b\x32\x13.kvapi.v1.RequestId\x12\x10\n\x08response\x18\x07 \x01(\x0c\x12\x14\n\x0c\x63ommitted_at\x18\x08 \x01(\x06\"\xc3\x01\n\x0e\x44\x65\x63ideResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12)\n\x05state\x18\x02 \x01(\x0e\x32\x1a.kvapi.v1.TransactionState\x12\x11\n\tsucceeded\x18\x03 \x01(\x08\x12\x14\n\x0c\x63ommitted_at\x18\x04 \x01(\x06\x12\x15\n\x08\x65xecuted\x18\x05 \x01(\x0cH\x00\x88\x01\x01\x12\x15\n\rexpired_clock\x18\x06 \x01(\x06\x42\x0b\n\t_executed\"[\n\x0b\x45\x61rlyCommit\x12\x0e\n\x06\x61nchor\x18\x01 \x01(\r\x12\x13\n\x0b\x61nchor_vote\x18\x02 \x01(\x04\x12\x15\n\rdecided_up_to\x18\x03 \x01(\x04\x12\x10\n\x08response\x18\x04 \x01(\x0c\"\xd0\x01\n\x0eResolveRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12,\n\x0btransaction\x18\x02 \x01(\x0b\x32\x17.kvapi.v1.TransactionId\x12\r\n\x05shard\x18\x03 \x01(\r\x12\x0e\n\x06\x63ommit\x18\x04 \x01(\x08\x12\x11\n\tsucceeded\x18\x05 \x01(\x08\x12\x14\n\x0c\x63ommitted_at\x18\x06 \x01(\x06\x12$\n\x05\x65\x61rly\x18\x07 \x01(\x0b\x32\x15.kvapi.v1.EarlyCommit\"5\n\x0fResolveResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\"l\n\x0e\x43ollectRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\r\n\x05shard\x18\x02 \x01(\r\x12\'\n\x04part\x18\x03 \x01(\x0b\x32\x19.kvapi.v1.TransactionPart\"\xcc\x01\n\x0f\x43ollectResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x0f\n\x07matched\x18\x02 \x01(\x08\x12#\n\x04then\x18\x03 \x03(\x0b\x32\x15.kvapi.v1.BatchResult\x12(\n\totherwise\x18\x04 \x03(\x0b\x32\x15.kvapi.v1.BatchResult\x12\x13\n\x0b\x66ingerprint\x18\x05 \x01(\x06\x12 \n\x06served\x18\x06 \x01(\x0b\x32\x10.kvapi.v1.Served\"\x89\x01\n\x18TransactionStatusRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12,\n\x0btransaction\x18\x02 \x01(\x0b\x32\x17.kvapi.v1.TransactionId\x12\r\n\x05shard\x18\x03 \x01(\r\x12\x0c\n\x04push\x18\x04 \x01(\x08\"\x8e\x02\n\x19TransactionStatusResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12)\n\x05state\x18\x02 \x01(\x0e\x32\x1a.kvapi.v1.TransactionState\x12\x11\n\tsucceeded\x18\x03 \x01(\x08\x12\x14\n\x0c\x63ommitted_at\x18\x04 \x01(\x06\x12\'\n\x04vote\x18\x05 \x01(\x0b\x32\x19.kvapi.v1.PrepareResponse\x12\x14\n\x0cparticipants\x18\x06 \x03(\r\x12(\n\x06layout\x18\x07 \x01(\x0b\x32\x18.kvapi.v1.ResponseLayout\x12\x10\n\x08response\x18\x08 \x01(\x0c*\x92\x02\n\x10TransactionState\x12!\n\x1dTRANSACTION_STATE_UNSPECIFIED\x10\x00\x12\x1a\n\x16TRANSACTION_STATE_INIT\x10\x01\x12\x1f\n\x1bTRANSACTION_STATE_PREPARING\x10\x02\x12\x1e\n\x1aTRANSACTION_STATE_PREPARED\x10\x03\x12 \n\x1cTRANSACTION_STATE_COMMITTING\x10\x04\x12\x1f\n\x1bTRANSACTION_STATE_COMMITTED\x10\x05\x12\x1d\n\x19TRANSACTION_STATE_ABORTED\x10\x06\x12\x1c\n\x18TRANSACTION_STATE_FAILED\x10\x07\x32\xeb\x02\n\x0eTwoPhaseCommit\x12>\n\x07Prepare\x12\x18.kvapi.v1.PrepareRequest\x1a\x19.kvapi.v1.PrepareResponse\x12;\n\x06\x44\x65\x63ide\x12\x17.kvapi.v1.DecideRequest\x1a\x18.kvapi.v1.DecideResponse\x12>\n\x07Resolve\x12\x18.kvapi.v1.ResolveRequest\x1a\x19.kvapi.v1.ResolveResponse\x12>\n\x07\x43ollect\x12\x18.kvapi.v1.CollectRequest\x1a\x19.kvapi.v1.CollectResponse\x12\\\n\x11TransactionStatus\x12\".kvapi.v1.TransactionStatusRequest\x1a#.kvapi.v1.TransactionStatusResponseB,\n\x0fkvnode.kvapi.v1P\x01Z\x17kvnode/kvapi/v1;kvapiv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fkvapi/v1/two_phase_commit.proto\x12\x08kvapi.v1\x1a\x11kvapi/v1/kv.proto\x1a\x16kvapi/v1/message.proto\"*\n\rTransactionId\x12\r\n\x05start\x18\x01 \x01(\x06\x12\n\n\x02id\x18\x02 \x01(\x0c\"\xd8\x01\n\x0fTransactionPart\x12\"\n\x07\x63ompare\x18\x01 \x03(\x0b\x32\x11.kvapi.v1.Compare\x12&\n\x04then\x18\x02 \x03(\x0b\x32\x18.kvapi.v1.BatchOperation\x12+\n\totherwise\x18\x03 \x03(\x0b\x32\x18.kvapi.v1.BatchOperation\x12\x13\n\x0btraceparent\x18\x04 \x01(\t\x12\x0e\n\x06writer\x18\x05 \x01(\x0c\x12\'\n\x05\x61\x66ter\x18\x06 \x03(\x0b\x32\x18.kvapi.v1.OriginPosition\"2\n\x0cResultSource\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x13\n\x0bmerge_limit\x18\x02 \x01(\r\"a\n\x0eResponseLayout\x12$\n\x04then\x18\x01 \x03(\x0b\x32\x16.kvapi.v1.ResultSource\x12)\n\totherwise\x18\x02 \x03(\x0b\x32\x16.kvapi.v1.ResultSource\"\x9e\x02\n\x0ePrepareRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12,\n\x0btransaction\x18\x02 \x01(\x0b\x32\x17.kvapi.v1.TransactionId\x12\r\n\x05shard\x18\x03 \x01(\r\x12\x0e\n\x06\x61nchor\x18\x04 \x01(\r\x12\x14\n\x0cparticipants\x18\x05 \x03(\r\x12\'\n\x04part\x18\x06 \x01(\x0b\x32\x19.kvapi.v1.TransactionPart\x12\x0c\n\x04turn\x18\x07 \x01(\x0c\x12$\n\x07request\x18\x08 \x01(\x0b\x32\x13.kvapi.v1.RequestId\x12(\n\x06layout\x18\t \x01(\x0b\x32\x18.kvapi.v1.ResponseLayout\"\xb3\x02\n\x0fPrepareResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12)\n\x05state\x18\x02 \x01(\x0e\x32\x1a.kvapi.v1.TransactionState\x12\x0b\n\x03why\x18\x03 \x01(\t\x12\r\n\x05index\x18\x04 \x01(\x04\x12\x0f\n\x07matched\x18\x05 \x01(\x08\x12#\n\x04then\x18\x06 \x03(\x0b\x32\x15.kvapi.v1.BatchResult\x12(\n\totherwise\x18\x07 \x03(\x0b\x32\x15.kvapi.v1.BatchResult\x12\x0f\n\x07horizon\x18\x08 \x01(\x06\x12 \n\x06served\x18\t \x01(\x0b\x32\x10.kvapi.v1.Served\x12\x15\n\x08\x65xecuted\x18\n \x01(\x0cH\x00\x88\x01\x01\x42\x0b\n\t_executed\"\xe2\x01\n\rDecideRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12,\n\x0btransaction\x18\x02 \x01(\x0b\x32\x17.kvapi.v1.TransactionId\x12\x0e\n\x06\x61nchor\x18\x03 \x01(\r\x12\x0e\n\x06\x63ommit\x18\x04 \x01(\x08\x12\x11\n\tsucceeded\x18\x05 \x01(\x08\x12$\n\x07request\x18\x06 \x01(\x0b\x32\x13.kvapi.v1.RequestId\x12\x10\n\x08response\x18\x07 \x01(\x0c\x12\x14\n\x0c\x63ommitted_at\x18\x08 \x01(\x06\"\xc3\x01\n\x0e\x44\x65\x63ideResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12)\n\x05state\x18\x02 \x01(\x0e\x32\x1a.kvapi.v1.TransactionState\x12\x11\n\tsucceeded\x18\x03 \x01(\x08\x12\x14\n\x0c\x63ommitted_at\x18\x04 \x01(\x06\x12\x15\n\x08\x65xecuted\x18\x05 \x01(\x0cH\x00\x88\x01\x01\x12\x15\n\rexpired_clock\x18\x06 \x01(\x06\x42\x0b\n\t_executed\"[\n\x0b\x45\x61rlyCommit\x12\x0e\n\x06\x61nchor\x18\x01 \x01(\r\x12\x13\n\x0b\x61nchor_vote\x18\x02 \x01(\x04\x12\x15\n\rdecided_up_to\x18\x03 \x01(\x04\x12\x10\n\x08response\x18\x04 \x01(\x0c\"\xd0\x01\n\x0eResolveRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12,\n\x0btransaction\x18\x02 \x01(\x0b\x32\x17.kvapi.v1.TransactionId\x12\r\n\x05shard\x18\x03 \x01(\r\x12\x0e\n\x06\x63ommit\x18\x04 \x01(\x08\x12\x11\n\tsucceeded\x18\x05 \x01(\x08\x12\x14\n\x0c\x63ommitted_at\x18\x06 \x01(\x06\x12$\n\x05\x65\x61rly\x18\x07 \x01(\x0b\x32\x15.kvapi.v1.EarlyCommit\"5\n\x0fResolveResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\"l\n\x0e\x43ollectRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\r\n\x05shard\x18\x02 \x01(\r\x12\'\n\x04part\x18\x03 \x01(\x0b\x32\x19.kvapi.v1.TransactionPart\"\xcc\x01\n\x0f\x43ollectResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x0f\n\x07matched\x18\x02 \x01(\x08\x12#\n\x04then\x18\x03 \x03(\x0b\x32\x15.kvapi.v1.BatchResult\x12(\n\totherwise\x18\x04 \x03(\x0b\x32\x15.kvapi.v1.BatchResult\x12\x13\n\x0b\x66ingerprint\x18\x05 \x01(\x06\x12 \n\x06served\x18\x06 \x01(\x0b\x32\x10.kvapi.v1.Served\"\x89\x01\n\x18TransactionStatusRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12,\n\x0btransaction\x18\x02 \x01(\x0b\x32\x17.kvapi.v1.TransactionId\x12\r\n\x05shard\x18\x03 \x01(\r\x12\x0c\n\x04push\x18\x04 \x01(\x08\"\x8e\x02\n\x19TransactionStatusResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12)\n\x05state\x18\x02 \x01(\x0e\x32\x1a.kvapi.v1.TransactionState\x12\x11\n\tsucceeded\x18\x03 \x01(\x08\x12\x14\n\x0c\x63ommitted_at\x18\x04 \x01(\x06\x12\'\n\x04vote\x18\x05 \x01(\x0b\x32\x19.kvapi.v1.PrepareResponse\x12\x14\n\x0cparticipants\x18\x06 \x03(\r\x12(\n\x06layout\x18\x07 \x01(\x0b\x32\x18.kvapi.v1.ResponseLayout\x12\x10\n\x08response\x18\x08 \x01(\x0c*\x92\x02\n\x10TransactionState\x12!\n\x1dTRANSACTION_STATE_UNSPECIFIED\x10\x00\x12\x1a\n\x16TRANSACTION_STATE_INIT\x10\x01\x12\x1f\n\x1bTRANSACTION_STATE_PREPARING\x10\x02\x12\x1e\n\x1aTRANSACTION_STATE_PREPARED\x10\x03\x12 \n\x1cTRANSACTION_STATE_COMMITTING\x10\x04\x12\x1f\n\x1bTRANSACTION_STATE_COMMITTED\x10\x05\x12\x1d\n\x19TRANSACTION_STATE_ABORTED\x10\x06\x12\x1c\n\x18TRANSACTION_STATE_FAILED\x10\x07\x32\xeb\x02\n\x0eTwoPhaseCommit\x12>\n\x07Prepare\x12\x18.kvapi.v1.PrepareRequest\x1a\x19.kvapi.v1.PrepareResponse\x12;\n\x06\x44\x65\x63ide\x12\x17.kvapi.v1.DecideRequest\x1a\x18.kvapi.v1.DecideResponse\x12>\n\x07Resolve\x12\x18.kvapi.v1.ResolveRequest\x1a\x19.kvapi.v1.ResolveResponse\x12>\n\x07\x43ollect\x12\x18.kvapi.v1.CollectRequest\x1a\x19.kvapi.v1.CollectResponse\x12\\\n\x11TransactionStatus\x12\".kvapi.v1.TransactionStatusRequest\x1a#.kvapi.v1.TransactionStatusResponseB,\n\x0fkvnode.kvapi.v1P\x01Z\x17kvnode/kvapi/v1;kvapiv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -24,38 +24,38 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvapi.v1.two_phase_commit_p
 if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['DESCRIPTOR']._options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\017kvnode.kvapi.v1P\001Z\027kvnode/kvapi/v1;kvapiv1'
-  _globals['_TRANSACTIONSTATE']._serialized_start=2577
-  _globals['_TRANSACTIONSTATE']._serialized_end=2851
+  _globals['_TRANSACTIONSTATE']._serialized_start=2618
+  _globals['_TRANSACTIONSTATE']._serialized_end=2892
   _globals['_TRANSACTIONID']._serialized_start=88
   _globals['_TRANSACTIONID']._serialized_end=130
   _globals['_TRANSACTIONPART']._serialized_start=133
-  _globals['_TRANSACTIONPART']._serialized_end=308
-  _globals['_RESULTSOURCE']._serialized_start=310
-  _globals['_RESULTSOURCE']._serialized_end=360
-  _globals['_RESPONSELAYOUT']._serialized_start=362
-  _globals['_RESPONSELAYOUT']._serialized_end=459
-  _globals['_PREPAREREQUEST']._serialized_start=462
-  _globals['_PREPAREREQUEST']._serialized_end=748
-  _globals['_PREPARERESPONSE']._serialized_start=751
-  _globals['_PREPARERESPONSE']._serialized_end=1058
-  _globals['_DECIDEREQUEST']._serialized_start=1061
-  _globals['_DECIDEREQUEST']._serialized_end=1287
-  _globals['_DECIDERESPONSE']._serialized_start=1290
-  _globals['_DECIDERESPONSE']._serialized_end=1485
-  _globals['_EARLYCOMMIT']._serialized_start=1487
-  _globals['_EARLYCOMMIT']._serialized_end=1578
-  _globals['_RESOLVEREQUEST']._serialized_start=1581
-  _globals['_RESOLVEREQUEST']._serialized_end=1789
-  _globals['_RESOLVERESPONSE']._serialized_start=1791
-  _globals['_RESOLVERESPONSE']._serialized_end=1844
-  _globals['_COLLECTREQUEST']._serialized_start=1846
-  _globals['_COLLECTREQUEST']._serialized_end=1954
-  _globals['_COLLECTRESPONSE']._serialized_start=1957
-  _globals['_COLLECTRESPONSE']._serialized_end=2161
-  _globals['_TRANSACTIONSTATUSREQUEST']._serialized_start=2164
-  _globals['_TRANSACTIONSTATUSREQUEST']._serialized_end=2301
-  _globals['_TRANSACTIONSTATUSRESPONSE']._serialized_start=2304
-  _globals['_TRANSACTIONSTATUSRESPONSE']._serialized_end=2574
-  _globals['_TWOPHASECOMMIT']._serialized_start=2854
-  _globals['_TWOPHASECOMMIT']._serialized_end=3217
+  _globals['_TRANSACTIONPART']._serialized_end=349
+  _globals['_RESULTSOURCE']._serialized_start=351
+  _globals['_RESULTSOURCE']._serialized_end=401
+  _globals['_RESPONSELAYOUT']._serialized_start=403
+  _globals['_RESPONSELAYOUT']._serialized_end=500
+  _globals['_PREPAREREQUEST']._serialized_start=503
+  _globals['_PREPAREREQUEST']._serialized_end=789
+  _globals['_PREPARERESPONSE']._serialized_start=792
+  _globals['_PREPARERESPONSE']._serialized_end=1099
+  _globals['_DECIDEREQUEST']._serialized_start=1102
+  _globals['_DECIDEREQUEST']._serialized_end=1328
+  _globals['_DECIDERESPONSE']._serialized_start=1331
+  _globals['_DECIDERESPONSE']._serialized_end=1526
+  _globals['_EARLYCOMMIT']._serialized_start=1528
+  _globals['_EARLYCOMMIT']._serialized_end=1619
+  _globals['_RESOLVEREQUEST']._serialized_start=1622
+  _globals['_RESOLVEREQUEST']._serialized_end=1830
+  _globals['_RESOLVERESPONSE']._serialized_start=1832
+  _globals['_RESOLVERESPONSE']._serialized_end=1885
+  _globals['_COLLECTREQUEST']._serialized_start=1887
+  _globals['_COLLECTREQUEST']._serialized_end=1995
+  _globals['_COLLECTRESPONSE']._serialized_start=1998
+  _globals['_COLLECTRESPONSE']._serialized_end=2202
+  _globals['_TRANSACTIONSTATUSREQUEST']._serialized_start=2205
+  _globals['_TRANSACTIONSTATUSREQUEST']._serialized_end=2342
+  _globals['_TRANSACTIONSTATUSRESPONSE']._serialized_start=2345
+  _globals['_TRANSACTIONSTATUSRESPONSE']._serialized_end=2615
+  _globals['_TWOPHASECOMMIT']._serialized_start=2895
+  _globals['_TWOPHASECOMMIT']._serialized_end=3258
 # @@protoc_insertion_point(module_scope)

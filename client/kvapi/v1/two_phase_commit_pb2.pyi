@@ -36,18 +36,20 @@ class TransactionId(_message.Message):
     def __init__(self, start: _Optional[int] = ..., id: _Optional[bytes] = ...) -> None: ...
 
 class TransactionPart(_message.Message):
-    __slots__ = ("compare", "then", "otherwise", "traceparent", "writer")
+    __slots__ = ("compare", "then", "otherwise", "traceparent", "writer", "after")
     COMPARE_FIELD_NUMBER: _ClassVar[int]
     THEN_FIELD_NUMBER: _ClassVar[int]
     OTHERWISE_FIELD_NUMBER: _ClassVar[int]
     TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
     WRITER_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
     compare: _containers.RepeatedCompositeFieldContainer[_kv_pb2.Compare]
     then: _containers.RepeatedCompositeFieldContainer[_kv_pb2.BatchOperation]
     otherwise: _containers.RepeatedCompositeFieldContainer[_kv_pb2.BatchOperation]
     traceparent: str
     writer: bytes
-    def __init__(self, compare: _Optional[_Iterable[_Union[_kv_pb2.Compare, _Mapping]]] = ..., then: _Optional[_Iterable[_Union[_kv_pb2.BatchOperation, _Mapping]]] = ..., otherwise: _Optional[_Iterable[_Union[_kv_pb2.BatchOperation, _Mapping]]] = ..., traceparent: _Optional[str] = ..., writer: _Optional[bytes] = ...) -> None: ...
+    after: _containers.RepeatedCompositeFieldContainer[_kv_pb2.OriginPosition]
+    def __init__(self, compare: _Optional[_Iterable[_Union[_kv_pb2.Compare, _Mapping]]] = ..., then: _Optional[_Iterable[_Union[_kv_pb2.BatchOperation, _Mapping]]] = ..., otherwise: _Optional[_Iterable[_Union[_kv_pb2.BatchOperation, _Mapping]]] = ..., traceparent: _Optional[str] = ..., writer: _Optional[bytes] = ..., after: _Optional[_Iterable[_Union[_kv_pb2.OriginPosition, _Mapping]]] = ...) -> None: ...
 
 class ResultSource(_message.Message):
     __slots__ = ("shard", "merge_limit")

@@ -200,9 +200,10 @@ class Executor:
                 self.request_ids.begin(call)
             if call.method.is_write and (self._seen.has_pending or not call.strong):
                 if call.method is TXN or call.method is DELETE_PREFIX:
-                    self._seen.fill_pending(call.request.seen)
+                    self._seen.fill_pending(call.request)
                 elif call.method in (PUT, DELETE, POP, INCREMENT):
-                    self._seen.fill(call.request.seen, self._router.shard_for(call) or 0)
+                    keys = (call.request.key,) if call.strong else ()
+                    self._seen.fill(call.request.seen, self._router.shard_for(call) or 0, keys)
 
     def _start_attempt(self, calls: Sequence[Call], attempt: int, now: float, is_batch: bool) -> None:
         """Set the node and the deadline of each call's attempt, and probe the failed nodes that are due."""

@@ -7,6 +7,7 @@ Invariants, in whichever order the writes reach the log (invariant 11):
 
 - A write never loses to a write that it has seen, and is never overwritten by one.
 - A write never overwrites a strong write that it has not seen.
+- An increment or a put with `keep_ttl` builds on the writes that it has seen.
 - Timestamps decide only between eventual writes of which neither has seen the other.
 """
 
@@ -16,7 +17,10 @@ from typing import Final, NamedTuple
 
 from kvapi.v1 import kv_pb2
 from kvnode.codec.messages import WriteOrder
-from kvnode.protocol.eventual.seen import Vector, covers, union
+from kvnode.protocol.eventual import gaps
+from kvnode.protocol.eventual.content import MISSING, Content, changed, expiry_of
+from kvnode.protocol.eventual.seen import Vector, covers, origin_of, union
+from kvnode.protocol.eventual.watermarks import Watermarks
 from kvnode.protocol.eventual.write import Write
 from kvnode.types import Hlc, Index, Origin, Term
 
@@ -43,7 +47,7 @@ def note_replaced(order: WriteOrder, seen: Vector, place: Index) -> None:
 
 
 class Register:
-    """The metadata of a key's current version, which each eventual write of the key updates in turn."""
+    """A key's current version, which each eventual write of the key updates in turn."""
 
     def __init__(
         self, hlc: Hlc, origin: Origin, revision: Index, strong_index: Index, order: WriteOrder
@@ -56,51 +60,106 @@ class Register:
         self.strong_index = strong_index
         """The revision of the key's last strong write, or an upper bound if that may have been forgotten."""
         self.order = order
+        self.content = MISSING
+        self.created: Index = 0
+        """The revision that created the key."""
+        self.forgotten: Index = 0
+        """The index up to which the shard may have forgotten tombstones."""
+        self.now_ms = 0
+        """The current lease time."""
 
-    def add(self, write: Write, place: Index, term: Term, hlc: Hlc, forgotten: Index) -> Superseded | None:
-        """Make the write the current version and return None, or return why it is superseded.
+    def add(
+        self, write: Write, place: Index, term: Term, hlc: Hlc, age_ms: int, arrived: Watermarks
+    ) -> Superseded | None:
+        """Let the write take effect and return None, or return why it is superseded.
 
         Args:
-            write: The write. An increment loses only to a put or delete that has seen it.
+            write: The write.
             place: The index of the entry that sequences the write.
             term: The term of that entry.
             hlc: The write's timestamp, clamped to the maximum clock skew.
-            forgotten: The index up to which the shard may have forgotten tombstones.
+            age_ms: The time that has certainly passed since the write was accepted.
+            arrived: Covers only writes that will not be added after this one.
         """
         order = self.order
-        seen = min(max(write.base, write.seen.index_in(term)), place - 1)
+        own_seen = min(max(write.base, write.seen.index_in(term)), place - 1)
         has_seen_current = (
-            seen >= order.place
-            or write.origin == self.origin
+            own_seen >= order.place
+            or write.origin.node == self.origin.node
             or covers(write.seen.after, self.origin, order.sequence)
         )
-        if has_seen_current:
-            seen = max(seen, order.seen)
-        if write.adds and seen < order.overtaken_at and covers(order.replaced, write.origin, write.sequence):
+        seen = max(own_seen, order.seen) if has_seen_current else own_seen
+        has_seen_all = has_seen_current and seen >= self.strong_index
+        if write.adds and self._is_obsolete(write, seen, has_seen_all, age_ms):
             return Superseded(LATER_WRITE, self.revision)
-        lost = None if write.adds else self._conflict(write, seen, has_seen_current, hlc, forgotten)
+        old = self.content
+        if old.value is None and 0 < self.revision <= write.seen.committed:
+            old = MISSING  # The client knows that the key has expired, although the origin may not.
+        new = changed(old, write, self.now_ms, age_ms, has_seen_all)
+        if new is None:
+            return Superseded(NOT_A_NUMBER, self.revision)
+        lost = None if write.adds else self._conflict(write, seen, has_seen_current, hlc)
+        if lost is None:
+            self._note_gaps(write, place, age_ms, arrived)
+            self.content = new
+            self.hlc = max(hlc, self.hlc + 1) if has_seen_current or write.adds else hlc
+            self.origin = write.origin
+            order.sequence = write.sequence
+            order.place = place
+            order.seen = seen
+        elif own_seen >= self.strong_index and self._fills_gap(write, new, place, own_seen, hlc):
+            lost = None
+        if lost is None and not write.adds:
+            note_replaced(order, write.seen.after, place)
         # A write that loses still overtakes what it has seen. Its client's earlier write could otherwise
         # arrive later and become the final value.
         overtaken = union(order.overtaken, write.seen.after)
         if overtaken is not order.overtaken:
             order.overtaken = overtaken
             order.overtaken_at = place
-        if lost is None:
-            if not write.adds:
-                note_replaced(order, write.seen.after, place)
-            self.hlc = max(hlc, self.hlc + 1) if has_seen_current or write.adds else hlc
-            self.origin = write.origin
-            order.sequence = write.sequence
-            order.place = place
-            order.seen = seen
+        if order.gaps:
+            gaps.close_gaps(order, arrived)
         return lost
 
-    def _conflict(
-        self, write: Write, seen: Index, has_seen_current: bool, hlc: Hlc, forgotten: Index
-    ) -> Superseded | None:
+    def _is_obsolete(self, increment: Write, seen: Index, has_seen_all: bool, age_ms: int) -> bool:
+        """Return True if a write has replaced the increment, or it has expired and the key is a new one."""
+        order = self.order
+        if seen < order.overtaken_at and covers(order.replaced, increment.origin, increment.sequence):
+            return True
+        is_new = self.content.is_temporary and self.created > seen and not has_seen_all
+        has_expired = increment.lifetime_ms > 0 and age_ms > max(increment.ttl_ms, increment.lifetime_ms)
+        return is_new and has_expired and not self.content.has_ttl_seen_by(increment)
+
+    def _note_gaps(self, write: Write, place: Index, age_ms: int, arrived: Watermarks) -> None:
+        order = self.order
+        if write.is_blind:
+            order.gaps.clear()
+        elif write.seen.after or order.gaps:
+            missing = [
+                each
+                for each in write.seen.after
+                if arrived.lacks(each) and not covers(order.replaced, origin_of(each), each.sequence)
+            ]
+            gaps.open_gaps(order, missing, place, self.origin, self.hlc)
+            gaps.add_after_gaps(order, write, missing, expiry_of(write.ttl_ms, self.now_ms - age_ms))
+
+    def _fills_gap(self, write: Write, written: Content, place: Index, seen: Index, hlc: Hlc) -> bool:
+        """Apply a put or delete before the writes that build on it. Return False if there are none."""
+        gap = gaps.gap_for(self.order, write, seen, hlc)
+        if gap is None:
+            return False
+        new = gaps.replayed(gap, written.at(self.now_ms), self.content)
+        if new.at(self.now_ms).value is None:
+            return False  # The write has expired with its successors, and the key may have begun again.
+        gaps.set_before(gap, write.origin, write.sequence, place, hlc)
+        self.content = new
+        self.hlc += 1
+        return True
+
+    def _conflict(self, write: Write, seen: Index, has_seen_current: bool, hlc: Hlc) -> Superseded | None:
         if seen < self.strong_index:
             is_current = self.revision > 0 and not self.origin.node
-            if is_current or self.strong_index > forgotten:
+            if is_current or self.strong_index > self.forgotten:
                 return Superseded(STRONG_WRITE, self.strong_index)
             return Superseded(HORIZON, 0)
         # The first condition keeps a forged vector from superseding all future writes of the key.

@@ -11,6 +11,7 @@ Invariants:
   overwrites it. The origin's next write then accounts for its sequence number (docs/protocols/eventual.md).
 - The leader proposes each origin's writes in order and without gaps, so one watermark per origin is enough to
   apply each write exactly once (invariant 9).
+- The writes of a node's incarnations are sent and proposed in the order of those incarnations.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from kvnode import limits, rules
 from kvnode.protocol.eventual.seen import NOTHING_SEEN, Seen
 from kvnode.protocol.eventual.watermarks import EVERYTHING, Watermarks
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write, decode_write
-from kvnode.protocol.lease_clock import stalled_ms
+from kvnode.protocol.lease_clock import certain_ms, stalled_ms
 from kvnode.types import Change, Hlc, Index, NodeName, Origin, Seconds, Shard, Term
 
 _SEQUENCE: Final = attrgetter("sequence")
@@ -35,16 +36,31 @@ UNLIMITED: Final = 1 << 60
 
 
 class _PendingWrite:
-    __slots__ = ("is_built_on", "offset_bytes", "sequence", "since", "write")
+    __slots__ = ("age_ms_min", "is_extended", "offset_bytes", "sequence", "since", "write")
 
     def __init__(self, since: Seconds, write: Write, offset_bytes: int) -> None:
         self.since = since
-        self.is_built_on = False
-        """True if the next write of the key needs this one's value or TTL."""
+        self.is_extended = False
+        """True if a later increment has replaced the write's TTL in time, so that it must not end."""
+        self.age_ms_min = 0
+        """The age that a later write proves by having found the TTL ended. A restart does not lose it."""
         self.write = write
         self.sequence = write.sequence
         self.offset_bytes = offset_bytes
         """The queue's `total_bytes` before this write."""
+
+
+def _close_ttl(same_key: dict[_PendingWrite, Write], write: Write) -> None:
+    """Tell the writes that share the TTL `write.seen_ttl` whether it has ended or has been replaced."""
+    for held in reversed(same_key.keys()):
+        earlier = held.write
+        if write.seen_ttl == (earlier.hlc if earlier.decides_ttl else earlier.seen_ttl):
+            if write.kept_ttl_ms:
+                held.is_extended = True
+            else:
+                held.age_ms_min = earlier.lifetime_ms + 1
+        if earlier.decides_ttl:
+            return
 
 
 class _Queue:
@@ -140,6 +156,7 @@ class PendingWrites:
             seen,
             is_pinned,
             ttl.kept_ms,
+            ttl.seen,
         )
         self._hold(queue, write, now)
         return write
@@ -223,15 +240,15 @@ class PendingWrites:
         queue.writes.append(held)
         same_key = self._by_key.setdefault(write.key, {})
         if same_key:
-            self._note_successor(same_key, write, now)
+            self._note_successor(same_key, write)
+            if write.seen_ttl and write.decides_ttl:
+                _close_ttl(same_key, write)
         same_key[held] = write
         self.size += 1
         self.size_bytes += write.size_bytes
 
-    def _note_successor(self, same_key: dict[_PendingWrite, Write], write: Write, now: Seconds) -> None:
+    def _note_successor(self, same_key: dict[_PendingWrite, Write], write: Write) -> None:
         for earlier in reversed(same_key.keys()):
-            if not write.is_blind and self._aged(earlier, now).ttl_left_ms != 0:
-                earlier.is_built_on = True
             if earlier.write.origin == write.origin:
                 if write.overwrites(earlier.write):
                     self._overwritten[earlier] = write.sequence
@@ -277,14 +294,23 @@ class PendingWrites:
             self._release(held)
 
     def _aged(self, held: _PendingWrite, now: Seconds) -> Write:
-        """Return the write with the part of its TTL that has passed here, if that affects no other write."""
-        may_age = held.write.ttl_ms > 0 and held.write.is_blind and not held.is_built_on
-        waited_ms = stalled_ms(now - held.since, self._drift_max) if may_age else 0
-        if not waited_ms:
+        """Return the write with the time that it has certainly waited, if a TTL makes that relevant."""
+        if not held.write.lifetime_ms:
+            return held.write
+        waited_ms = held.write.waited_ms + stalled_ms(now - held.since, self._drift_max)
+        waited_ms = 0 if held.is_extended else max(waited_ms, held.age_ms_min)
+        if waited_ms == held.write.waited_ms:
             return held.write
         write = held.write.copy()
-        write.waited_ms = min(write.ttl_ms + 1, write.waited_ms + waited_ms)
+        write.waited_ms = min(max(write.ttl_ms, write.kept_ttl_ms) + 1, waited_ms)
         return write
+
+    def last_deciding_ttl(self, key: bytes, now: Seconds) -> tuple[Write, int] | None:
+        """Return the key's last pending write with `Write.decides_ttl`, and its certain age in milliseconds."""
+        for held in reversed(self._by_key.get(key, {}).keys()):
+            if held.write.decides_ttl:
+                return held.write, held.write.waited_ms + certain_ms(now - held.since, self._drift_max)
+        return None
 
     def _prove(self, queue: _Queue, applied: int) -> None:
         """Advance `proven` to `applied`, and then over the pending writes that follow without a gap."""
@@ -381,7 +407,7 @@ class PendingWrites:
         if not held:
             return []
         return [
-            (h.write, h.write.waited_ms + stalled_ms(now - h.since, self._drift_max))
+            (h.write, h.write.waited_ms + certain_ms(now - h.since, self._drift_max))
             for h in held
             if h.sequence <= self._queues[h.write.origin].durable
         ]
@@ -465,14 +491,18 @@ class PendingWrites:
         The batches hold at most `writes_max` writes. The last write may exceed `size_bytes_max`.
         """
         batches = []
-        for origin, queue in self._queues.items():
-            if writes_max <= 0 or size_bytes_max <= 0 or origin.node == peer:
+        behind: NodeName = ""
+        for origin in sorted(self._queues):
+            if writes_max <= 0 or size_bytes_max <= 0 or origin.node in (peer, behind):
                 continue
+            queue = self._queues[origin]
             known = self._peer_holds.get((peer, origin))
             if not queue.writes:
                 if origin == self.me and self.ack_wanted > (known or 0):
                     batches.append(self._empty_batch(origin, queue.held))
                 continue
+            if (known or 0) < queue.held:
+                behind = origin.node
             relayed = origin.node != self.me.node
             first = queue.writes[0]
             wait = self.handoff_after if relayed else self._own_delay(peer, leader, origin, first.sequence)
@@ -566,13 +596,14 @@ class PendingWrites:
             queue.writes and queue.writes[-1].sequence > queue.proposed for queue in self._queues.values()
         )
 
-    def _awaits_seen(self, held: _PendingWrite, sequenced: Watermarks, now: Seconds) -> bool:
-        for latest in held.write.seen.after:
-            origin = Origin(latest.node, latest.incarnation)
-            queue = self._queues.get(origin)
-            if max(sequenced[origin], queue.proposed if queue else 0) < latest.sequence:
-                return now < held.since + self.handoff_after / 10
-        return False
+    def _origins_to_sequence(self, sequenced: Watermarks) -> list[Origin]:
+        """Return each node's oldest incarnation that has writes to propose."""
+        oldest: dict[NodeName, Origin] = {}
+        for origin, queue in self._queues.items():
+            queue.proposed = max(queue.proposed, sequenced[origin])
+            if queue.writes and queue.writes[-1].sequence > queue.proposed:
+                oldest[origin.node] = min(origin, oldest.get(origin.node, origin))
+        return list(oldest.values())
 
     def next_to_sequence(
         self,
@@ -582,31 +613,26 @@ class PendingWrites:
         room_bytes: int = UNLIMITED,
         work_of: Callable[[Write], int] | None = None,
         now: Seconds = 0.0,
-        is_urgent: bool = False,
     ) -> list[Write]:
         """Choose the writes for the next log entry, each origin's in order and without gaps.
 
         An entry writes a key at most once, so that a revision identifies one value of a key (invariant 30).
         Once `room_bytes` is used up, only deletes are chosen, and each origin stops at its next write that
         needs space. A small write that replaces a large value is much work, which `work_of` tells.
-        Unless `is_urgent` is set, an increment waits briefly for the writes that it has seen.
         """
         work = 0
         chosen: list[Write] = []
         keys: dict[bytes, None] = {}
         size = 0
         # Rotate the first origin, so that an origin that always fills the entry cannot starve the others.
-        origins = list(self._queues)
+        origins = self._origins_to_sequence(sequenced)
         begin = self._first_origin % max(1, len(origins))
         self._first_origin = begin + 1
         for origin in origins[begin:] + origins[:begin]:
             queue = self._queues[origin]
-            queue.proposed = max(queue.proposed, sequenced[origin])
             for at in range(queue.offset_after(queue.proposed), len(queue.writes)):
                 write = queue.writes[at].write
                 if not write.continues(queue.proposed) or write.key in keys:
-                    break
-                if write.adds and not is_urgent and self._awaits_seen(queue.writes[at], sequenced, now):
                     break
                 growth_bytes = write.growth_bytes
                 if growth_bytes and room_bytes <= 0:

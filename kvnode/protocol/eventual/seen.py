@@ -18,6 +18,11 @@ Vector = list[OriginPosition]
 """At most one write of each node, which stands for all earlier ones too. A vector is never modified."""
 
 
+def origin_of(position: OriginPosition) -> Origin:
+    """Return the origin of the write at a position."""
+    return Origin(position.node, position.incarnation)
+
+
 def covers(vector: Vector, origin: Origin, sequence: int) -> bool:
     """Return True if the vector has this write, or a later one of the same node."""
     for latest in vector:
@@ -40,7 +45,7 @@ def including(vector: Vector, origin: Origin, sequence: int) -> Vector:
 def union(vector: Vector, other: Vector) -> Vector:
     """Return a vector that covers both. It is `vector` itself if `other` adds nothing."""
     for latest in other:
-        vector = including(vector, Origin(latest.node, latest.incarnation), latest.sequence)
+        vector = including(vector, origin_of(latest), latest.sequence)
     return vector
 
 

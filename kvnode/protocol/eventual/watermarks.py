@@ -11,6 +11,8 @@ import struct
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from kvnode.codec.messages import OriginPosition
+from kvnode.protocol.eventual.seen import origin_of
 from kvnode.types import NodeName, Origin
 
 EVERYTHING: Final = 1 << 62
@@ -48,6 +50,10 @@ class Watermarks:
     def reflects(self, origin: Origin, sequence: int) -> bool:
         """Return True if the log has the origin's writes up to `sequence`, or the ones that replace them."""
         return self[origin] >= max(sequence, self.needed(origin))
+
+    def lacks(self, position: OriginPosition) -> bool:
+        """Return True if the write at this position is not in the log. A node's writes enter it in order."""
+        return self[origin_of(position)] < position.sequence
 
     def items(self) -> Iterator[tuple[Origin, int]]:
         """Yield each origin with its watermark. Only the last retired incarnation of a node is included."""

@@ -20,6 +20,8 @@ class Ttl(NamedTuple):
     """None is the default: an increment keeps the key's expiry time or lease, and other writes remove it."""
     kept_ms: int = 0
     """See `EventualWrite.kept_ttl_ms`."""
+    seen: int = 0
+    """See `EventualWrite.seen_ttl`."""
 
 
 NO_TTL: Final = Ttl()
@@ -42,6 +44,7 @@ class Write(Value):
         seen: Seen = NOTHING_SEEN,
         is_pinned: bool = False,
         kept_ttl_ms: int = 0,
+        seen_ttl: int = 0,
     ) -> None:
         self.origin = origin
         self.sequence = sequence
@@ -55,6 +58,7 @@ class Write(Value):
         self.seen = seen
         self.is_pinned = is_pinned
         self.kept_ttl_ms = kept_ttl_ms
+        self.seen_ttl = seen_ttl
         # These fields change on the write's way into the log. Set them only on a `copy`.
         self.skipped = 0
         self.replaced_by = 0
@@ -75,6 +79,7 @@ class Write(Value):
             self.seen,
             self.is_pinned,
             self.kept_ttl_ms,
+            self.seen_ttl,
             self.skipped,
             self.replaced_by,
             self.waited_ms,
@@ -93,7 +98,17 @@ class Write(Value):
         """Return True if this write makes its origin's previous write of the key unnecessary."""
         if self.adds or earlier.adds or earlier.is_pinned:
             return False
-        return not self.keep_ttl or (earlier.keep_ttl and earlier.ttl_ms == self.ttl_ms)
+        return not self.keep_ttl or not earlier.decides_ttl
+
+    @property
+    def decides_ttl(self) -> bool:
+        """True if the write has set, replaced or ended the key's TTL at its origin."""
+        return not self.keep_ttl or (not self.kept_ttl_ms and bool(self.ttl_ms or self.seen_ttl))
+
+    @property
+    def lifetime_ms(self) -> int:
+        """The time after which the write's effect ends at its origin, or 0 if it does not expire."""
+        return self.ttl_ms if self.decides_ttl else self.kept_ttl_ms
 
     @property
     def ttl_left_ms(self) -> int | None:
@@ -155,6 +170,7 @@ class Write(Value):
             replaced_by=self.replaced_by,
             is_pinned=self.is_pinned,
             kept_ttl_ms=self.kept_ttl_ms,
+            seen_ttl=self.seen_ttl,
             waited_ms=self.waited_ms,
             place=self.place,
         )
@@ -180,6 +196,7 @@ def write_of(message: EventualWrite) -> Write:
         Seen(message.committed, message.after, message.received, message.received_term),
         message.is_pinned,
         message.kept_ttl_ms,
+        message.seen_ttl,
     )
     write.skipped = message.skipped
     write.replaced_by = message.replaced_by

@@ -6,9 +6,9 @@ import pytest
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode.errors import NotANumber
+from kvnode.protocol.counter_value import NUMBER_MAX, NUMBER_MIN, parse
 from kvnode.protocol.eventual.conflict import NOT_A_NUMBER
 from kvnode.shard.client_sessions import TxnResult
-from kvnode.shard.counters import NUMBER_MAX, NUMBER_MIN, parse
 from tests.support.state_machine import Compare, Machine, Operation, delete, eventual, part, put, txn
 
 GREATER = kv_pb2.COMPARE_OPERATOR_GREATER

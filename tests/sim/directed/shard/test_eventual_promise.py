@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from kvapi.v1 import kv_pb2
-from kvclient import AsyncClient, Increment, KvError, Put, SessionInvalid
+from kvclient import AsyncClient, Delete, Increment, KvError, Put, SessionInvalid, Unavailable
 from kvnode import limits
 from kvnode.config.settings import Eventual
 from kvnode.shard.rows import Rows
@@ -137,14 +137,17 @@ async def test_strong_write_builds_on_the_eventual_write_directly_before_it(
     assert await healed(cluster, kv) == {"k": "11", "a": "11", "b": "1", "c": "1", "d": "1"}
 
 
-@on_simulated_cluster()
+@on_simulated_cluster(shards=2)
 async def test_unconditional_write_replaces_only_the_stranded_increments_that_it_has_seen(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     revision = (await kv.put("compared", "5")).revision
     cluster.cut_off("n3")
+    await cluster.stub("n3").Increment(
+        kv_pb2.IncrementRequest(key=b"compared", consistency=EVENTUAL), timeout=1
+    )
     with through(cluster, kv, "n3"):
-        for key in ("put", "deleted", "eventual", "prefix/1", "compared", "again"):
+        for key in ("put", "deleted", "eventual", "prefix/1", "again", "txn", "a", "b", "c"):
             await kv.increment(key, consistency="eventual")
     unseen = kv_pb2.IncrementRequest(key=b"put", by=10, consistency=EVENTUAL)
     await cluster.stub("n3").Increment(unseen, timeout=1)
@@ -154,6 +157,8 @@ async def test_unconditional_write_replaces_only_the_stranded_increments_that_it
         await kv.delete_many(["deleted", "again"])
         await kv.delete("eventual", consistency="eventual")
         await kv.delete_prefix("prefix/")
+        await kv.txn().then(Delete("txn")).commit()
+        await kv.txn().then(*map(Delete, "abc")).commit()
         await kv.compare_and_set("compared", "0", revision)
         await asyncio.sleep(4)
         await kv.increment("again", by=7)
@@ -338,7 +343,7 @@ async def test_late_increment_with_a_ttl_deletes_nothing_early(
         found = {item.key: item.text async for item in kv.range(prefix="", consistency="eventual")}
     assert found == {b"sliding": "4", b"window": "1"}
     await cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"shared", value=b"1000"), timeout=1)
-    assert await healed(cluster, kv) == {"shared": "1001", "sliding": "4", "window": "4"}
+    assert await healed(cluster, kv) == {"shared": "1001", "sliding": "4", "window": "1"}
 
 
 @on_simulated_cluster()
@@ -370,6 +375,102 @@ async def test_increment_builds_on_its_clients_put_through_another_node(
         with through(cluster, kv, "n1"):
             await kv.increment(key, consistency="eventual")
     assert set((await healed(cluster, kv)).values()) == {"101"}
+
+
+@on_simulated_cluster()
+async def test_stranded_write_takes_effect_before_the_eventual_writes_that_build_on_it(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await kv.put("reset", "50")
+    cluster.cut_off("n3")
+    with through(cluster, kv, "n3"):
+        await kv.put("stock", "100", consistency="eventual")
+        await kv.put("login", "old", ttl=30, consistency="eventual")
+        await kv.delete("reset", consistency="eventual")
+    with through(cluster, kv, "n1"):
+        for key in ("stock", "reset", "stock"):
+            await kv.increment(key, consistency="eventual")
+        await kv.put("login", "new", keep_ttl=True, consistency="eventual")
+    await cluster.stub("n2").Increment(
+        kv_pb2.IncrementRequest(key=b"stock", by=10, consistency=EVENTUAL), timeout=1
+    )
+    await asyncio.sleep(5)
+    assert await healed(cluster, kv) == {"stock": "112", "login": "new", "reset": "1"}
+    await asyncio.sleep(27)
+    assert await kv.get("login") is None
+
+
+DEPENDENT_WRITES: dict[str, tuple[Callable[[Any], Awaitable[object]], str | None]] = {
+    "increment": (lambda kv: kv.increment("k", timeout=9), "101"),
+    "expire": (lambda kv: kv.expire("k", 600, timeout=9), "100"),
+    "pop": (lambda kv: kv.pop("k", timeout=9), None),
+    "transaction": (lambda kv: kv.txn().then(*map(Increment, "abcdk")).commit(timeout=9), "101"),
+}
+
+
+@pytest.mark.parametrize("way", DEPENDENT_WRITES)
+@pytest.mark.parametrize("has_cookie", [False, True])
+@on_simulated_cluster(shards=2)
+async def test_strong_write_waits_only_for_the_stranded_writes_of_its_own_keys(
+    cluster: SimulatedCluster, kv: AsyncClient, way: str, has_cookie: bool
+) -> None:
+    write, expected = DEPENDENT_WRITES[way]
+    await kv.get("k")
+    cluster.cut_off("n3")
+    client: Any = kv
+    for key in ("k", "{k}replaced"):
+        if has_cookie:
+            response = await put_at(cluster, "n3", key, "100", session=getattr(client, "token", b""))
+            client = kv.session(response.served.session)
+        else:
+            with through(cluster, kv, "n3"):
+                await kv.put(key, "100", consistency="eventual")
+    with through(cluster, kv, "n2"):
+        with pytest.raises(Unavailable, match="eventual write at n3") as refused:
+            await write(client)
+        assert refused.value.definite
+        await client.increment("{k}unrelated", timeout=0.2)
+        await client.put("{k}replaced", "1", timeout=0.2)
+        await client.increment("{k}replaced", timeout=0.2)
+        cluster.loop.call_later(0.5, cluster.network.heal)
+        await write(client)
+    found = await healed(cluster, kv)
+    assert (found.get("k"), found["{k}replaced"]) == (expected, "2")
+
+
+@pytest.mark.parametrize("fault", ["cut off", "restarted", "no majority"])
+@on_simulated_cluster()
+async def test_ended_windows_of_a_counter_do_not_affect_the_current_one(
+    cluster: SimulatedCluster, kv: AsyncClient, fault: str
+) -> None:
+    await kv.increment("hits", ttl=3)
+    await asyncio.sleep(0.3)
+    for name in ("n2", "n3") if fault == "no majority" else ("n3",):
+        cluster.cut_off(name)
+    with through(cluster, kv, "n3"):
+        for _ in range(10):
+            await kv.increment("hits", ttl=3, consistency="eventual")
+            await asyncio.sleep(0.9)
+        await asyncio.sleep(3)
+        await kv.increment("hits", by=100, ttl=600, consistency="eventual")
+    if fault == "restarted":
+        await restart(cluster, "n3")
+    assert await healed(cluster, kv) == {"hits": "100"}
+    await asyncio.sleep(10)
+    assert await healed(cluster, kv) == {"hits": "100"}
+
+
+@on_simulated_cluster()
+async def test_only_the_current_window_of_a_site_joins_that_of_the_majority(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    cluster.cut_off("n3")
+    request = kv_pb2.IncrementRequest(key=b"hits", ttl_ms=8_000, consistency=EVENTUAL)
+    for _ in range(3):
+        await asyncio.sleep(10)
+        await cluster.stub("n3").Increment(request, timeout=1)
+    await kv.increment("hits", by=100, ttl=8)
+    assert await healed(cluster, kv) == {"hits": "101"}
 
 
 @on_simulated_cluster()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from itertools import permutations
+from itertools import permutations, product
 
 import pytest
 
@@ -10,6 +10,7 @@ from kvnode import rules
 from kvnode.codec.messages import WriteOrder
 from kvnode.protocol.eventual.conflict import HORIZON, LATER_WRITE, STRONG_WRITE, Register, Superseded
 from kvnode.protocol.eventual.seen import Seen, Vector, covers, including
+from kvnode.protocol.eventual.watermarks import Watermarks
 from kvnode.protocol.eventual.write import Write
 from kvnode.types import Change, Origin
 
@@ -17,7 +18,7 @@ TERM = 3
 STRONG = 10
 
 
-def write(node: str, hlc: int = 1, *seen: Write, base: int = STRONG, change: Change = b"v") -> Write:
+def write(node: str, hlc: int = 1, *seen: Write, base: int = STRONG, change: Change = b"7") -> Write:
     after: Vector = []
     for earlier in seen:
         after = including(after, earlier.origin, earlier.sequence)
@@ -29,7 +30,13 @@ def after_strong_write() -> Register:
 
 
 def outcomes(register: Register, *writes: Write, forgotten: int = 0) -> list[Superseded | None]:
-    return [register.add(each, 20 + at, TERM, each.hlc, forgotten) for at, each in enumerate(writes)]
+    register.forgotten = forgotten
+    arrived = Watermarks()
+    found = []
+    for at, each in enumerate(writes):
+        arrived[each.origin] = each.sequence
+        found.append(register.add(each, 20 + at, TERM, each.hlc, 0, arrived))
+    return found
 
 
 def winner(*writes: Write) -> str:
@@ -100,3 +107,24 @@ def test_vector_has_one_write_of_each_of_a_bounded_number_of_nodes() -> None:
     assert len(vector) == rules.SEEN_NODES_MAX
     assert covers(vector, Origin("n39", 1), 50)
     assert not covers(vector, Origin("n39", 2), 4)
+
+
+@pytest.mark.parametrize("nodes", ["aabb", "abab", "abba", "abca", "abcb", "abcd"])
+def test_writes_of_a_client_take_effect_in_program_order_in_any_order_of_arrival(nodes: str) -> None:
+    for kinds in product("pdi", repeat=len(nodes)):
+        program: list[Write] = []
+        expected: int | None = None
+        for at, (node, kind) in enumerate(zip(nodes, kinds, strict=True)):
+            number = 10**at
+            changes: dict[str, Change] = {"p": b"%d" % number, "d": None, "i": number}
+            others = [each for each in program if each.origin.node != node]
+            program.append(write(node, 900 - at, *others, change=changes[kind]))
+            program[-1].sequence = at + 1
+            expected = {"p": number, "d": None, "i": (expected or 0) + number}[kind]
+        for arrival in set(permutations(nodes)):
+            queues = {node: iter([each for each in program if each.origin.node == node]) for node in nodes}
+            register = after_strong_write()
+            last = outcomes(register, *[next(queues[node]) for node in arrival])[-1]
+            value = register.content.value
+            assert (value and int(value)) == expected, (kinds, arrival)
+            assert last is not None or not register.order.gaps
