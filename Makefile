@@ -133,7 +133,7 @@ nemesis: wheel-venv
 
 nemesis-eventual: wheel-venv
 	$(WHEEL_PYTHON) -m tests.nemesis.run $(if $(SEED),--seed $(SEED)) \
-		--workloads owner --partition-minutes $(or $(MINUTES),10) --kills $(or $(KILLS),100)
+		--workloads owner,sequence --partition-minutes $(or $(MINUTES),10) --kills $(or $(KILLS),100)
 
 endurance: wheel-venv
 	$(WHEEL_PYTHON) -m tests.nemesis.endurance $(if $(MINUTES),--minutes $(MINUTES))

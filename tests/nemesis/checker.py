@@ -13,13 +13,14 @@ from .keyspace import Keyspace
 from .owners import Owners
 from .promise import check_eventual_puts
 from .record import History
+from .sequences import Sequences
 from .sessions import Sessions
 from .single_keys import CompareAndSet, Register
 from .workload import Failure, Workload
 
 WORKLOADS: dict[str, type[Workload]] = {
     workload.name: workload
-    for workload in (Register, CompareAndSet, Bank, GrowSet, Eventual, Sessions, Owners, Keyspace)
+    for workload in (Register, CompareAndSet, Bank, GrowSet, Eventual, Sessions, Owners, Sequences, Keyspace)
 }
 
 

@@ -21,8 +21,8 @@ def faults_for(workloads: Iterable[str]) -> list[str]:
     """Return the fault kinds that are compatible with these workloads and the transport.
 
     Losing a disk loses the eventual writes that only its node had acknowledged, which the "eventual",
-    "session" and "owner" workloads would report as a failure.
+    "session", "owner" and "sequence" workloads would report as a failure.
     """
-    may_lose = not {"eventual", "session", "owner"} & set(workloads)
+    may_lose = not {"eventual", "session", "owner", "sequence"} & set(workloads)
     is_possible = {ReplaceDisk.kind: may_lose, RotateCertificates.kind: harness.TRANSPORT == "kvwire"}
     return [kind for kind in FAULTS if is_possible.get(kind, True)]

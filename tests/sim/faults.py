@@ -135,6 +135,7 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "stranded-writes": (WRITES_STRANDED,),
     "resumes": (LEADER_STALLS,),
     "owners": (WRONG_DATE, *PROCESS, *NETWORK, *CLOCK),
+    "program-order": (WRONG_DATE, *PROCESS, *NETWORK, *CLOCK),
 }
 EXTRA_CRASH_POINTS = {
     "backup": BACKUP_POINTS,

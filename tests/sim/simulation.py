@@ -65,6 +65,7 @@ from .workloads.owners import Owners, check_eventual_promise
 from .workloads.queues import Queues
 from .workloads.revocation import Revocations, authenticate_sdk_clients
 from .workloads.sdk import SdkWorkload
+from .workloads.sequences import Sequences
 from .workloads.tenants import Tenants
 from .workloads.upgrade import UpgradeWorkload
 from .workloads.watches import Watchers
@@ -96,6 +97,7 @@ class Mix(NamedTuple):
     hostile_tenant: bool = False
     write_order: bool = False
     owners: bool = False
+    sequences: bool = False
     is_light: bool = False
     """True if the ordinary clients are few and slow. Half of them then use the SDK in every run."""
     think_time_factor: float = 1.0
@@ -135,6 +137,7 @@ MIXES = {
     "hostile-tenant": Mix(hostile_tenant=True, is_light=True, think_time_factor=5.0, fault_time_s_max=8.0),
     "write-order": Mix(write_order=True, is_light=True, think_time_factor=5.0, fault_time_s_max=8.0),
     "owners": Mix(owners=True, is_light=True, think_time_factor=5.0, fault_time_s_max=15.0),
+    "program-order": Mix(sequences=True, is_light=True, think_time_factor=5.0, fault_time_s_max=15.0),
     "failover": Mix(fault_time_s_max=8.0),
     "lost-acks": Mix(is_light=True, fault_time_s_max=8.0),
     "divergence": Mix(is_light=True, think_time_factor=5.0, fault_time_s_max=8.0),
@@ -307,6 +310,7 @@ class Simulation:
         )
         self.backups = BackupWorkload(self.world, self.transactions, mix.backup_pause_s_mean)
         self.queues = Queues(self.world)
+        self.sequences = Sequences(self.world)
         optional: tuple[tuple[object, Background], ...] = (
             (mix.backup_pause_s_mean, self.backups),
             (mix.access, Revocations(self.world, lambda: self.faults.running)),
@@ -316,6 +320,7 @@ class Simulation:
             (mix.small_disks, DiskFiller(self.world)),
             (mix.write_order, WriteOrder(self.world)),
             (mix.owners, Owners(self.world, self.workload.log)),
+            (mix.sequences, self.sequences),
         )
         self._background = [workload for is_wanted, workload in optional if is_wanted]
         if mix.hostile_tenant:
@@ -411,6 +416,7 @@ class Simulation:
                     world, self.workload, self.transactions.has, fills_disks=fills_disks
                 )
             )
+            self._report(await self.sequences.check(self.progress_bound))
 
     def _start_clients(self) -> None:
         self.workload.start()

@@ -88,6 +88,7 @@ PURPOSES: dict[tuple[str, str], tuple[str, ...]] = {
     ("divergence", "4"): ("windows from live segments", "retained windows of another leader"),
     ("write-order", "1"): ("watch events checked against real time",),
     ("owners", "1"): ("keys checked for lost eventual writes",),
+    ("program-order", "1"): ("keys checked for program order",),
     ("recovery", "1"): ("commits interrupted: decision", "commits interrupted: resolutions"),
     ("split-votes", "1"): ("votes are delayed",),
     ("stranded-writes", "1"): ("superseded", "changes of replicas"),
