@@ -11,6 +11,9 @@ because their retries add more load.
 The lanes (see `_lanes`) take turns, and any of them may use the whole limit. A slow lane would soon hold all
 of it, so each lane may also use an equal share of the limit, whatever the others have in flight.
 
+A node does not report that a transaction waits for a lock, but such transactions accumulate on their key. So
+transactions that share a key with earlier ones use separate lanes, and leave the others their share.
+
 An operation that is being retried does not count, so that a shard without a leader does not block the others.
 The number of such operations is bounded, or the whole queue would drain into that shard and fail.
 
@@ -43,6 +46,8 @@ BACKING_OFF_MAX: Final = 4_096
 """The limit on uncounted retrying operations. A new leader completes this many within a second or two."""
 RECLAIM_S: Final = 1.0
 """The time after its deadline at which a permit counts as leaked."""
+HOT_KEY_PERMITS: Final = 16
+"""A key is hot if this many permits need it. It is less than a third of `LIMIT_MIN`, a lane's share."""
 NO_DEADLINE: Final = math.inf
 
 
@@ -72,6 +77,7 @@ class Permit:
         "is_done",
         "kind",
         "lane",
+        "lock_keys",
         "size",
     )
 
@@ -81,6 +87,7 @@ class Permit:
         self.lane: object = calls[0].group
         if len(calls) > 1 and len(groups := frozenset([call.group for call in calls])) > 1:
             self.lane = groups
+        self.lock_keys: tuple[bytes, ...] = calls[0].lock_keys
         self.size = 0
         """The number of its operations that count against the limit."""
         self.deadline = deadline
@@ -119,6 +126,8 @@ class AdaptiveLimit:
         """The lanes that have operations in flight or waiting."""
         self._turns: deque[_Lane] = deque()
         """The lanes that have waiting permits, in the order of their turns."""
+        self._by_key: dict[bytes, set[Permit]] = {}
+        """The admitted and the waiting permits that need the lock of each key."""
         self._lowered_at = -math.inf
 
     @property
@@ -131,12 +140,16 @@ class AdaptiveLimit:
         self._reclaim(now)
         if self._turns or not self._has_room(permit):
             return False
+        if permit.lock_keys:
+            self._add_keys(permit)
         self._admit(permit, self._lane_of(permit), now)
         return True
 
     def enter(self, permit: Permit, now: float) -> bool:
         """Queue a permit. Return False if the queue is too long for `admit` to reach it now."""
         self._reclaim(now)
+        if permit.lock_keys:
+            self._add_keys(permit)
         lane = self._lane_of(permit)
         if not lane.queue:
             self._turns.append(lane)
@@ -174,6 +187,8 @@ class AdaptiveLimit:
     def leave(self, permit: Permit) -> None:
         """Release or withdraw a permit. This is idempotent."""
         permit.is_done = True
+        if permit.lock_keys:
+            self._remove_keys(permit)
         if permit in self._permits:
             del self._permits[permit]
             if permit.is_backing_off:
@@ -211,6 +226,24 @@ class AdaptiveLimit:
         if sent > self._lowered_at:
             self.limit = max(LIMIT_MIN, self.limit // 2)
             self._lowered_at = now
+
+    def _add_keys(self, permit: Permit) -> None:
+        """Register a permit's keys, and move it to the lane for shared or for hot keys if it has one."""
+        earlier = 0
+        for key in permit.lock_keys:
+            permits = self._by_key.setdefault(key, set())
+            earlier = max(earlier, len(permits))
+            permits.add(permit)
+        if earlier:
+            permit.lane = (permit.lane, earlier >= HOT_KEY_PERMITS)
+
+    def _remove_keys(self, permit: Permit) -> None:
+        for key in permit.lock_keys:
+            permits = self._by_key.get(key)
+            if permits is not None:
+                permits.discard(permit)
+                if not permits:
+                    del self._by_key[key]
 
     def _lane_of(self, permit: Permit) -> _Lane:
         lane = self._lanes.get(permit.lane)

@@ -92,6 +92,7 @@ class Call:
         "key",
         "kind",
         "last_error",
+        "lock_keys",
         "method",
         "no_leader",
         "node",
@@ -136,6 +137,8 @@ class Call:
         """The nodes of the operation's shard. Together with `kind`, they select its lane (see `_lanes`)."""
         self.is_blocked = False
         """True if a node has reported that the operation must wait for a lock or for a lagging replica."""
+        self.lock_keys: tuple[bytes, ...] = ()
+        """The keys for whose locks the operation may wait without a report from the node."""
         self.continues_txn = False
         """True if the operation belongs to an open transaction, for which others may be waiting."""
         self.skips_queue = False
@@ -224,7 +227,9 @@ def ttl_call(key: StrOrBytes, ttl_ms: int, *, extend_only: bool = False) -> Call
 
 def pop_call(key: StrOrBytes) -> Call:
     raw = key_bytes(key)
-    return Call(POP, kv_pb2.DeleteRequest(key=raw, previous=True), raw, _STRONG)
+    call = Call(POP, kv_pb2.DeleteRequest(key=raw, previous=True), raw, _STRONG)
+    call.lock_keys = (raw,)
+    return call
 
 
 def delete_prefix_call(prefix: bytes, page_token: bytes) -> Call:
@@ -343,6 +348,8 @@ def txn_call(
         request.ByteSize(),
         anchor=anchor_key(request),
     )
+    read = [operation.get.key for operation in (*then, *otherwise) if operation.HasField("get")]
+    call.lock_keys = tuple(written[0].union(written[1], read, [compare.key for compare in compares]))
     call.continues_txn = bool(turn)
     if turn:
         call.kind = OPEN_TRANSACTION

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from kvclient import AsyncClient, KvError, Put, parse_uri
+from kvclient import AsyncClient, Get, Key, KvError, Put, parse_uri
 from kvclient._concurrency_limit import LIMIT_INITIAL
 from kvcommon.hashing import shard_of
 from kvnode.codec.messages import DecideRequest, ResolveRequest
@@ -156,6 +156,36 @@ async def test_calls_do_not_wait_for_the_lock_of_another_key(
         repeating(partial(CALLS[slow], kv, key), MANY),
     ):
         await assert_prompt(kv, list(CALLS), key)
+
+
+@pytest.mark.parametrize("use", ["write", "compare", "read", "other shard", "commit", "pop"])
+@on_simulated_cluster(shards=2)
+async def test_transaction_does_not_wait_for_the_lock_of_another_key(
+    cluster: SimulatedCluster, other: AsyncClient, use: str
+) -> None:
+    numbers = itertools.count()
+    callers = 1 if use == "other shard" else 2  # `locked` keeps the locks of every cross-shard transaction.
+
+    async def transact(key: str) -> None:
+        own = Put(f"{key_in(int(use == 'other shard'), 2)}/{next(numbers)}", "v")
+        if use == "compare":
+            await kv.txn().if_(Key(key).exists()).then(own).commit()
+        elif use == "read":
+            await kv.txn().then(Get(key)).commit()
+        elif use == "commit":
+            async with kv.transaction() as transaction:
+                await transaction.get(own.key)
+                transaction.put(key, "v")
+        elif use == "pop":
+            await kv.pop(key)
+        else:
+            await kv.txn().then(own, Put(key, "v")).commit()
+
+    async with connect(cluster) as kv, locked(cluster, other) as key, repeating(partial(transact, key), MANY):
+        for number in range(5):
+            await asyncio.sleep(0.2)
+            async with asyncio.timeout(PROMPT_S):
+                await asyncio.gather(*(transact(f"{key}{number}") for _ in range(callers)))
 
 
 @on_simulated_cluster(shards=2)
