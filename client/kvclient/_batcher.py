@@ -49,6 +49,8 @@ QUEUED: Final = 0
 SENT: Final = 1
 DONE: Final = 2
 WITHDRAWN: Final = 3
+HELD: Final = 4
+"""The operation's batch has a slot and waits for a connection."""
 
 
 class QueuedCall:
@@ -146,6 +148,9 @@ class Batcher:
 
     def withdraw(self, queued: QueuedCall) -> bool:
         """Remove an operation from the queue. Return True if it was not sent and never will be."""
+        if queued.state == HELD:
+            queued.state = WITHDRAWN
+            return True
         if queued.state != QUEUED:
             return False
         lane = self._lane_of(queued)
@@ -154,6 +159,22 @@ class Batcher:
         if not lane.live:
             lane.queue.clear()
         return True
+
+    def hold(self, batch: list[QueuedCall]) -> None:
+        """Let the operations of a batch that has a slot be withdrawn until `resume` is called."""
+        for queued in batch:
+            queued.state = HELD
+
+    def resume(self, batch: list[QueuedCall]) -> list[QueuedCall]:
+        """Return the operations of a held batch that were not withdrawn. They take over its slot, if any."""
+        remaining = [queued for queued in batch if queued.state == HELD]
+        for queued in remaining:
+            queued.state = SENT
+        slots = self._lane_of(batch[0]).slots
+        if remaining and batch[0] in slots:
+            del slots[batch[0]]
+            slots[remaining[0]] = None
+        return remaining
 
     def drain(self) -> list[QueuedCall]:
         """Withdraw and return all waiting operations."""

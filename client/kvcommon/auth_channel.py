@@ -43,6 +43,11 @@ def credentials_of(channel: Any) -> Credentials:
     return channel.credentials if isinstance(channel, _Channel) else NO_CREDENTIALS
 
 
+def inner_channel(channel: Any) -> Any:
+    """Return the transport's channel that the next RPC of a channel from `authenticated` will use."""
+    return channel.inner() if isinstance(channel, _Channel) else channel
+
+
 class _Channel:
     def __init__(self, open_with: Callable[[Credentials], Any], credentials: Credentials) -> None:
         self._open_with = open_with

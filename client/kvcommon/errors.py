@@ -147,7 +147,8 @@ class OutcomeUnknown(KvError):
     """A write was sent but got no response. It may have taken effect, may still do so, or may never.
 
     The client has already retried a strong write until its timeout. Read the key to learn its state. Sending
-    the write again is a new write, which is safe only with `if_revision`.
+    the write again is a new write, so both may take effect. For a strong put or delete, `if_revision`
+    prevents that.
 
     Args:
         message: The description of the failure.
@@ -157,7 +158,7 @@ class OutcomeUnknown(KvError):
 
     default_code = grpc.StatusCode.UNAVAILABLE
     default_reason = "OUTCOME_UNKNOWN"
-    advice = "Read the key before writing again, or write with if_revision."
+    advice = "Check whether the write took effect before you repeat it; it may still take effect later."
 
     def __init__(self, message: str, *, cause: KvError | None = None, **details: object) -> None:
         super().__init__(message, **details)  # type: ignore[arg-type]

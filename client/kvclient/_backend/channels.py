@@ -8,9 +8,13 @@ from __future__ import annotations
 
 import os
 import threading
+from typing import Any
+
+import grpc
 
 from kvclient._requests import invalid
 from kvclient.errors import InvalidArgument
+from kvcommon.auth_channel import inner_channel
 
 OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.use_local_subchannel_pool", 1),
@@ -39,6 +43,7 @@ SLOW_LINK_OPTIONS = tuple(
 WATCH_OPTIONS = tuple(option for option in OPTIONS if option[0] != "grpc.keepalive_time_ms")
 """The options for a watch stream. It needs no pings, because the node reports its progress every second."""
 Options = tuple[tuple[str, int], ...]
+_UNCONNECTED = (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING)
 
 
 class ChannelClosed(Exception):
@@ -65,6 +70,11 @@ def usable_transport(transport: str) -> str:
             return "kvwire"
         _grpcio_pids.add(os.getpid())
     return transport
+
+
+def must_connect(channel: Any) -> bool:
+    """Return True if an RPC that starts now would have to wait for a connection."""
+    return inner_channel(channel).get_state() in _UNCONNECTED
 
 
 def not_iterable(items: object) -> InvalidArgument:

@@ -54,6 +54,7 @@ _GRPCIO_RECONNECTS = tuple(map(int, grpc.__version__.split(".")[:2])) >= (1, 81)
 An older grpcio polls such a channel only every 5 s, and by then each attempt to connect has timed out. A new
 channel is polled by its first RPC. See findings/grpcio_refused_once.sh.
 """
+_STATES = {state.value[0]: state for state in grpc.ChannelConnectivity}
 
 
 def Mutex() -> threading.Lock:
@@ -267,6 +268,7 @@ class _GrpcioChannel:
         self._open_inner = open_inner
         self._target = target
         self._inner = open_inner()
+        self._core = _core_of(self._inner)
         self._is_closed = False
 
     def __getattr__(self, name: str) -> Any:
@@ -275,6 +277,15 @@ class _GrpcioChannel:
     def close(self) -> None:
         self._is_closed = True
         self._inner.close()
+
+    def get_state(self) -> grpc.ChannelConnectivity | None:
+        """Return the connectivity state, or None if this version of grpcio hides it."""
+        try:
+            return None if self._core is None else _STATES[self._core.check_connectivity_state(False)]
+        except ValueError as error:
+            if not _is_closed_channel(error):
+                raise
+            return grpc.ChannelConnectivity.SHUTDOWN
 
     def unary_unary(self, path: str, request_serializer: Any, response_deserializer: Any) -> Any:
         def call(request: Any, **arguments: Any) -> Any:
@@ -303,8 +314,19 @@ class _GrpcioChannel:
             return
         if never_connected(ended.details() or "", self._target):
             self._inner = self._open_inner()
+            self._core = _core_of(self._inner)
             if self._is_closed:  # This check comes last, because another thread may be in `close`.
                 self._inner.close()
+
+
+def _core_of(channel: Any) -> Any:
+    """Return the private object that knows the state of a blocking grpcio channel, or None.
+
+    The only public way to the state is `subscribe`, which needs a polling thread and reports changes late.
+    """
+    while channel is not None and not hasattr(channel, "check_connectivity_state"):
+        channel = getattr(channel, "_channel", None)  # Each interceptor adds a layer.
+    return channel
 
 
 def invoke(method: Any, request: Any, timeout: float | None, metadata: Metadata | None) -> Any:

@@ -25,6 +25,9 @@ class UninstrumentedChannel:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._inner, name)
 
+    def get_state(self) -> Any:
+        return self._inner.get_state()  # Each write calls this, and `__getattr__` is slow.
+
     def unary_unary(self, path: str, **codecs: Any) -> _Method:
         return _Method(self._inner.unary_unary(path, **codecs))
 

@@ -3,6 +3,10 @@
 
 A connection never retries and never chooses a node.
 
+An RPC that waits for a connection inside the transport cannot give back one operation of its batch, and
+grpcio does not even report whether it was sent. Such writes therefore wait here until a probe, which is a
+request for the cluster map, has connected the channel.
+
 Invariants:
 - An RPC slot is always released, even if its caller is cancelled.
 - Every queued call gets its response or its error exactly once. A cancelled caller does not affect others.
@@ -11,6 +15,7 @@ Invariants:
 
 from __future__ import annotations
 
+import copy
 import time
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -20,8 +25,8 @@ import grpc
 from kvapi.v1 import cluster_pb2_grpc, kv_pb2, kv_pb2_grpc
 from kvclient import _tracing
 from kvclient._backend import sync as _backend
-from kvclient._backend.channels import ChannelClosed, Options
-from kvclient._batcher import DONE, Batcher, QueuedCall
+from kvclient._backend.channels import ChannelClosed, Options, must_connect
+from kvclient._batcher import DONE, HELD, Batcher, QueuedCall
 from kvclient._health import NodeHealth
 from kvclient._lanes import NONBLOCKING
 from kvclient._requests import BATCH, GET, Call, topology_call
@@ -31,6 +36,7 @@ from kvclient.errors import ClientClosed, DeadlineExceeded, InternalError, KvErr
 from kvclient.uri import MAX_INFLIGHT_DEFAULT, ClusterUri
 from kvcommon.portable import boot_time
 from kvcommon.status import (
+    CONNECT_FAILED,
     PING_TIMEOUT,
     REQUEST_TOO_LARGE,
     error_from,
@@ -64,6 +70,7 @@ class Connection:
         self._timers = _backend.TimerWheel()
         self._batcher = Batcher(settings.max_inflight or MAX_INFLIGHT_DEFAULT)
         self._closed = False
+        self._is_grpcio = settings.transport == "grpcio"
         self.opened_at = time.monotonic()
         self._sent_alone: dict[Call, None] = {}
         self._on_slow_link = on_slow_link
@@ -166,6 +173,8 @@ class Connection:
 
     def _send_alone(self, call: Call, may_block: bool = True) -> Any:
         """Send one operation in its own RPC."""
+        if self._is_grpcio and call.method.is_write and must_connect(self.channel):
+            self._connect_for(call)
         started = time.monotonic()
         timeout = call.attempt_deadline - started
         if timeout <= 0:
@@ -191,6 +200,26 @@ class Connection:
                 self._health.on_latency(now - started)
         return response
 
+    def _connect_for(self, call: Call) -> None:
+        """Connect the channel with a probe. Raise a definite error if `call` cannot be sent."""
+        probe = topology_call()
+        probe.attempt_deadline = call.attempt_deadline
+        try:
+            self._send_alone(probe)
+        except KvError as probe_error:
+            if (error := self._unsent_error(call, probe_error)) is not None:
+                raise error from None
+
+    def _unsent_error(self, call: Call, probe_error: KvError | None) -> KvError | None:
+        """Return the error of an operation that has waited for a probe, or None if it should be sent."""
+        if isinstance(probe_error, (DeadlineExceeded, QueueTimeout)):
+            return QueueTimeout(NOT_CONNECTED, key=call.key, node=self.address)
+        if probe_error is None or probe_error.reason != CONNECT_FAILED:
+            return None
+        error = copy.copy(probe_error)
+        error.key = call.key
+        return error
+
     def _release(self, first: QueuedCall) -> None:
         with self._mutex:
             batches = self._batcher.release(first)
@@ -211,6 +240,31 @@ class Connection:
             self._start(batch)
 
     def _start(self, batch: list[QueuedCall]) -> None:
+        """Send a batch that has a slot. If it contains writes, connect the channel first."""
+        if not (must_connect(self.channel) and any(queued.call.method.is_write for queued in batch)):
+            self._start_rpc(batch)
+            return
+        with self._mutex:
+            self._batcher.hold(batch)
+        timeout = max(queued.call.attempt_deadline for queued in batch) - time.monotonic()
+        self.fetch_topology(max(0.0, timeout), lambda _, error: self._on_probed(batch, error))
+
+    def _on_probed(self, held: list[QueuedCall], probe_error: KvError | None) -> None:
+        """Send or fail the operations of a held batch whose callers are still waiting."""
+        batch = []
+        if self._unsent_error(held[0].call, probe_error) is None:
+            with self._mutex:
+                batch = self._batcher.resume(held)
+        if batch:
+            self._start_rpc(batch)
+            return
+        self._release(held[0])
+        for queued in held:
+            if queued.state == HELD:
+                queued.error = self._unsent_error(queued.call, probe_error)
+                self._wake(queued)
+
+    def _start_rpc(self, batch: list[QueuedCall]) -> None:
         """Start the RPC of a batch that has a slot. `_on_done` runs when it completes."""
         calls = [queued.call for queued in batch]
         now = time.monotonic()

@@ -106,6 +106,10 @@ class BlockingChannel:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    def get_state(self) -> grpc.ChannelConnectivity:
+        """Return the state of the connection that futures and streams use."""
+        return self._channel.get_state()
+
     def unary_unary(self, method: str, **codecs: Any) -> UnaryMethod:
         """Return a callable for a method with one request and one response."""
         return UnaryMethod(self, self._channel.unary_unary(method, **codecs))

@@ -58,6 +58,18 @@ def test_only_a_queued_call_can_be_withdrawn() -> None:
     assert batcher.release(first) == [[third]]
 
 
+def test_held_batch_keeps_its_slot_and_drops_withdrawn_calls() -> None:
+    batcher = Batcher(max_inflight=1)
+    first, second, third = (queued_call() for _ in range(3))
+    [batch] = batcher.offer([first, second])
+    batcher.hold(batch)
+    assert batcher.withdraw(first)
+    assert batcher.resume(batch) == [second]
+    assert not batcher.withdraw(second)
+    assert batcher.offer([third]) == []
+    assert batcher.release(second) == [[third]]
+
+
 def test_read_batches_shrink_after_a_large_value() -> None:
     """The batcher limits the expected response size. Small values gradually restore the batch size."""
     batcher = Batcher(max_inflight=1)
