@@ -119,8 +119,7 @@ class EventualWrites:
             return False
         archive = self._rows.archive
         register = register_of(key, self._rows.version(key) or archive.get(key), archive)
-        awaits_ttl = any(gap.added is None for gap in register.order.gaps)
-        return awaits_ttl or not covers(register.order.replaced, origin, write.sequence)
+        return not covers(register.order.replaced, origin, write.sequence)
 
     def _may_be_pending(self, seen: Vector) -> bool:
         return bool(seen) and (bool(self.blocked) or any(self.sequenced.lacks(latest) for latest in seen))

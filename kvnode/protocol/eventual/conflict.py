@@ -16,10 +16,10 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from kvapi.v1 import kv_pb2
-from kvnode.codec.messages import WriteOrder
+from kvnode.codec.messages import WriteGap, WriteOrder
 from kvnode.protocol.eventual import gaps
 from kvnode.protocol.eventual.content import MISSING, Content, changed, expiry_of
-from kvnode.protocol.eventual.seen import Vector, covers, origin_of, union
+from kvnode.protocol.eventual.seen import Vector, covers, union
 from kvnode.protocol.eventual.watermarks import Watermarks
 from kvnode.protocol.eventual.write import Write
 from kvnode.types import Hlc, Index, Origin, Term
@@ -99,17 +99,20 @@ class Register:
         if new is None:
             return Superseded(NOT_A_NUMBER, self.revision)
         lost = None if write.adds else self._conflict(write, seen, has_seen_current, hlc)
-        if lost is None:
-            self._note_gaps(write, place, age_ms, arrived)
+        gap = gaps.gap_for(order, write, own_seen) if order.gaps else None
+        if gap is not None and self._fills(gap, write, new, own_seen, hlc):
+            lost = None
+            self._note_gaps(write, gap, place, age_ms, arrived)
+            gaps.set_before(gap, write.origin, write.sequence, place, hlc)
+        elif lost is None:
+            self._note_gaps(write, gap, place, age_ms, arrived)
             self.content = new
             self.hlc = max(hlc, self.hlc + 1) if has_seen_current or write.adds else hlc
             self.origin = write.origin
             order.sequence = write.sequence
             order.place = place
             order.seen = seen
-        elif own_seen >= self.strong_index and self._fills_gap(write, new, place, own_seen, hlc):
-            lost = None
-        if lost is None and not write.adds:
+        if lost is None and write.is_blind:
             note_replaced(order, write.seen.after, place)
         # A write that loses still overtakes what it has seen. Its client's earlier write could otherwise
         # arrive later and become the final value.
@@ -130,28 +133,30 @@ class Register:
         has_expired = increment.lifetime_ms > 0 and age_ms > max(increment.ttl_ms, increment.lifetime_ms)
         return is_new and has_expired and not self.content.has_ttl_seen_by(increment)
 
-    def _note_gaps(self, write: Write, place: Index, age_ms: int, arrived: Watermarks) -> None:
+    def _note_gaps(
+        self, write: Write, own: WriteGap | None, place: Index, age_ms: int, arrived: Watermarks
+    ) -> None:
         order = self.order
-        if write.is_blind:
+        if write.is_blind and own is None:
             order.gaps.clear()
         elif write.seen.after or order.gaps:
-            missing = [
-                each
-                for each in write.seen.after
-                if arrived.lacks(each) and not covers(order.replaced, origin_of(each), each.sequence)
-            ]
-            gaps.open_gaps(order, missing, place, self.origin, self.hlc)
-            gaps.add_after_gaps(order, write, missing, expiry_of(write.ttl_ms, self.now_ms - age_ms))
+            if missing := [each for each in write.seen.after if arrived.lacks(each)]:
+                last = WriteGap(place=place, added=0)
+                gaps.set_before(last, self.origin, order.sequence, order.place, self.hlc)
+                gaps.open_gaps(order, missing, own or last)
+            gaps.add_after_gaps(order, write, own, expiry_of(write.ttl_ms, self.now_ms - age_ms))
 
-    def _fills_gap(self, write: Write, written: Content, place: Index, seen: Index, hlc: Hlc) -> bool:
-        """Apply a put or delete before the writes that build on it. Return False if there are none."""
-        gap = gaps.gap_for(self.order, write, seen, hlc)
-        if gap is None:
+    def _fills(self, gap: WriteGap, write: Write, written: Content, seen: Index, hlc: Hlc) -> bool:
+        """Apply a write before those that build on it. Return False if it cannot take effect there."""
+        if write.adds:
+            fits = self.content.value is not None
+        else:
+            is_replaced = covers(self.order.replaced, write.origin, write.sequence)
+            fits = seen >= self.strong_index and not is_replaced and gaps.wins_in(gap, write, seen, hlc)
+        new = gaps.replayed(gap, write, written, self.content, self.now_ms)
+        # If the write has expired with its successors, the key may have begun again since.
+        if not fits or new.at(self.now_ms).value is None:
             return False
-        new = gaps.replayed(gap, written.at(self.now_ms), self.content)
-        if new.at(self.now_ms).value is None:
-            return False  # The write has expired with its successors, and the key may have begun again.
-        gaps.set_before(gap, write.origin, write.sequence, place, hlc)
         self.content = new
         self.hlc += 1
         return True

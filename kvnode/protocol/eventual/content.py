@@ -33,6 +33,10 @@ class Content:
         """True if the key exists, and has a TTL or a lease."""
         return self.value is not None and bool(self.expires or self.lease)
 
+    def with_value(self, value: bytes | None) -> Content:
+        """Return a content with the same lifetime."""
+        return Content(value, self.expires, self.lease, self.ttl_id)
+
     def at(self, lease_time_ms: int) -> Content:
         """Return what is left of the content at a lease time."""
         return Content(None, ttl_id=self.ttl_id) if self.expires and self.expires <= lease_time_ms else self
@@ -68,7 +72,7 @@ def changed(old: Content, write: Write, now_ms: int, age_ms: int, has_seen_old: 
     if value is None:
         return None if write.adds else MISSING
     if write.keep_ttl and old.is_temporary:
-        return Content(value, old.expires, old.lease, old.ttl_id)
+        return old.with_value(value)
     if is_same_ttl and not write.decides_ttl and (age_ms > write.kept_ttl_ms or not write.ttl_ms):
         # The log has expired the key before the write arrived, but the write belongs to that TTL.
         return Content(value, expiry_of(write.kept_ttl_ms, now_ms - age_ms), ttl_id=old.ttl_id)

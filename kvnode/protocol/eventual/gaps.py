@@ -1,9 +1,11 @@
-"""Lets a put or delete take effect before writes that build on it, although it reaches the log after them.
+"""Lets a write take effect before the writes that build on it, although it reaches the log after them.
 
 A client may put a counter at one node and increment it at another, and neither node may wait for the other. If
 the increment arrives first, the key records a gap with the combined effect of all writes after it. The put then
 fills the gap, and that effect is applied again. This is a bounded form of the rollback and replay of Terry et
 al., "Managing Update Conflicts in Bayou", 1995, section 5.
+
+Invariant: a gap has the effect of every write that has arrived and follows the writes that the gap awaits.
 """
 
 from __future__ import annotations
@@ -26,18 +28,30 @@ def _awaited(gap: WriteGap) -> OriginPosition:
     return gap.awaited or _NOWHERE
 
 
-def open_gaps(order: WriteOrder, missing: Vector, place: Index, origin: Origin, hlc: Hlc) -> None:
-    """Leave room for the missing writes after the current version, which has this origin and timestamp."""
+def _rank(gap: WriteGap) -> tuple[int, int]:
+    return _awaited(gap).incarnation, _awaited(gap).sequence
+
+
+def gap_for(order: WriteOrder, write: Write, seen: Index) -> WriteGap | None:
+    """Return the gap into which a write belongs that has seen the log up to `seen`, if there is one."""
+    for gap in order.gaps:
+        # The first condition keeps a forged vector from affecting all future writes of the key.
+        if seen < gap.place and covers([_awaited(gap)], write.origin, write.sequence):
+            return gap
+    return None
+
+
+def open_gaps(order: WriteOrder, missing: Vector, following: WriteGap) -> None:
+    """Leave room for the missing writes directly before the gap `following`."""
     for position in missing:
-        same_node = [gap for gap in order.gaps if _awaited(gap).node == position.node]
-        if same_node and covers([_awaited(same_node[-1])], origin_of(position), position.sequence):
-            continue
-        if same_node and len(order.gaps) >= rules.WRITE_GAPS_MAX:
-            same_node[-1].awaited = position
-        elif len(order.gaps) < rules.WRITE_GAPS_MAX + rules.SEEN_NODES_MAX:
-            gap = WriteGap(awaited=position, place=place, added=0)
-            set_before(gap, origin, order.sequence, order.place, hlc)
-            order.gaps.append(gap)
+        gap = WriteGap.decode(following.encode())
+        gap.awaited = position
+        ranks = {_rank(each): each for each in order.gaps if _awaited(each).node == position.node}
+        if len(order.gaps) < rules.WRITE_GAPS_MAX + (0 if ranks else rules.SEEN_NODES_MAX):
+            order.gaps += [] if _rank(gap) in ranks else [gap]
+        elif ranks and max(ranks) < _rank(gap):
+            ranks[max(ranks)].awaited = position
+    order.gaps.sort(key=_rank)
 
 
 def set_before(gap: WriteGap, origin: Origin, sequence: int, place: Index, hlc: Hlc) -> None:
@@ -47,45 +61,43 @@ def set_before(gap: WriteGap, origin: Origin, sequence: int, place: Index, hlc: 
     gap.before_hlc = hlc
 
 
-def add_after_gaps(order: WriteOrder, write: Write, missing: Vector, expires: int) -> None:
-    """Add a write's effect to the gaps that it follows. `expires` is the end of the write's own TTL."""
-    is_late = covers(order.overtaken, write.origin, write.sequence)
+def add_after_gaps(order: WriteOrder, write: Write, own: WriteGap | None, expires: int) -> None:
+    """Add a write's effect to the gaps before it. It fills the gap `own`, and its TTL ends at `expires`."""
+    change = write.change
+    expires = max(1, expires) if expires else 0
     for gap in order.gaps:
-        # A write that has been overtaken itself precedes the gap, unless it has seen a write in it.
-        if is_late and all(position.node != _awaited(gap).node for position in missing):
+        awaited = _awaited(gap)
+        if own is not None and not covers(write.seen.after, origin_of(awaited), awaited.sequence):
             continue
-        change = write.change
         total = gap.added + change if gap.added is not None and isinstance(change, int) else None
         gap.added = total if total is not None and NUMBER_MIN <= total <= NUMBER_MAX else None
-        if not (write.keep_ttl and gap.expires):
-            gap.expires = max(1, expires) if expires else 0
+        gap.expires = gap.expires or expires
         gap.replaces_ttl = gap.replaces_ttl or not write.keep_ttl
 
 
-def gap_for(order: WriteOrder, write: Write, seen: Index, hlc: Hlc) -> WriteGap | None:
-    """Return the gap that a write fills. There is none if the write loses to the version before its gap."""
-    for gap in order.gaps:
-        if seen < gap.place and covers([_awaited(gap)], write.origin, write.sequence):
-            before = gap.before or _NOWHERE
-            wins = (
-                seen >= gap.before_place
-                or write.origin.node == before.node
-                or covers(write.seen.after, origin_of(before), before.sequence)
-                or hlc > gap.before_hlc
-            )
-            is_replaced = gap.added is not None and covers(order.replaced, write.origin, write.sequence)
-            return gap if wins and not is_replaced else None
-    return None
+def wins_in(gap: WriteGap, write: Write, seen: Index, hlc: Hlc) -> bool:
+    """Return True if a put or delete replaces the version before its gap."""
+    before = gap.before or _NOWHERE
+    return (
+        seen >= gap.before_place
+        or write.origin.node == before.node
+        or covers(write.seen.after, origin_of(before), before.sequence)
+        or hlc > gap.before_hlc
+    )
 
 
-def replayed(gap: WriteGap, filled: Content, current: Content) -> Content:
-    """Return the content that the writes after the gap make of `filled`. They have made `current` so far."""
-    value = current.value if gap.added is None else plus(filled.value, gap.added)
-    if value is None:
-        return current if gap.added is None else filled
-    if filled.is_temporary and not gap.replaces_ttl:
-        return Content(value, filled.expires, filled.lease, filled.ttl_id)
-    return Content(value, gap.expires)
+def replayed(gap: WriteGap, write: Write, written: Content, current: Content, now_ms: int) -> Content:
+    """Return the content if the write takes effect in the gap. After `current`, it would give `written`."""
+    left = written.at(now_ms)
+    if gap.added is None:
+        value = current.value
+    elif write.adds:
+        value = written.value
+    else:
+        value = plus(left.value, gap.added) or left.value
+    if gap.replaces_ttl:
+        return current if current.value is None else current.with_value(value)
+    return left.with_value(value) if left.is_temporary else Content(value, gap.expires)
 
 
 def close_gaps(order: WriteOrder, sequenced: Watermarks) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from itertools import permutations, product
 
 import pytest
@@ -109,22 +110,30 @@ def test_vector_has_one_write_of_each_of_a_bounded_number_of_nodes() -> None:
     assert not covers(vector, Origin("n39", 2), 4)
 
 
-@pytest.mark.parametrize("nodes", ["aabb", "abab", "abba", "abca", "abcb", "abcd"])
+@pytest.mark.parametrize("nodes", ["aabb", "abab", "abba", "abca", "abcb", "abcd", "abcab"])
 def test_writes_of_a_client_take_effect_in_program_order_in_any_order_of_arrival(nodes: str) -> None:
-    for kinds in product("pdi", repeat=len(nodes)):
+    # Each step is a put, delete or increment, with `keep_ttl` and a TTL.
+    steps = [("d", False, 0), *product("pi", (False, True), (0, 500))]
+    for kinds in random.Random(nodes).sample(list(product(steps, repeat=len(nodes))), 200):
         program: list[Write] = []
         expected: int | None = None
-        for at, (node, kind) in enumerate(zip(nodes, kinds, strict=True)):
+        has_ttl = False
+        for at, (node, (kind, keeps, ttl_ms)) in enumerate(zip(nodes, kinds, strict=True)):
             number = 10**at
             changes: dict[str, Change] = {"p": b"%d" % number, "d": None, "i": number}
-            others = [each for each in program if each.origin.node != node]
-            program.append(write(node, 900 - at, *others, change=changes[kind]))
-            program[-1].sequence = at + 1
+            seen = write(node, 0, *[each for each in program if each.origin.node != node]).seen
+            program.append(
+                Write(Origin(node, 1), at + 1, 900 - at, STRONG, b"k", changes[kind], "", ttl_ms, keeps, seen)
+            )
             expected = {"p": number, "d": None, "i": (expected or 0) + number}[kind]
+            has_ttl = bool(ttl_ms) or (keeps and has_ttl)
         for arrival in set(permutations(nodes)):
             queues = {node: iter([each for each in program if each.origin.node == node]) for node in nodes}
             register = after_strong_write()
             last = outcomes(register, *[next(queues[node]) for node in arrival])[-1]
             value = register.content.value
-            assert (value and int(value)) == expected, (kinds, arrival)
+            assert (value and int(value), register.content.is_temporary) == (expected, has_ttl), (
+                kinds,
+                arrival,
+            )
             assert last is not None or not register.order.gaps
