@@ -10,7 +10,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 RELEASE_0_1 = "cca3f52c11b1268742ab4fb03164a7282e16abf0"
-PREVIOUS = "8b1e5cb6b5fe49c90c4bb7fc03354ab6647dba46"
+PREVIOUS = "6162aa08e298c2b87c20adcea8487754be801ee6"
 """The earliest commit that supports this build's oldest cluster version. See tests/frozen/README.md."""
 
 
