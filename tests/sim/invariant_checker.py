@@ -389,7 +389,7 @@ class InvariantChecker:
             if is_first():
                 note("delete" if value is None else "put", key, value, old, bool(placed), revision)
             # Increments, expiring keys and keyspaces are checked by their own workloads.
-            has_own_check = key.startswith((b"ttl/", b"owned/", b"etcd/"))
+            has_own_check = key.startswith((b"ttl/", b"owned/", b"ordered/", b"etcd/"))
             if is_first() and not (placed and placed[0].adds) and not has_own_check:
                 applied = AppliedWrite(
                     key, revision, fields["hlc"], not placed, forgotten=old is None, place=machine.applied + 1
