@@ -180,6 +180,7 @@ SERVER = (
     "kvnode/runtime/write_throttle.py",
     "kvnode/security/authenticator.py",
     "kvnode/shard/apply_result.py",
+    "kvnode/shard/backlog.py",
     "kvnode/shard/blocked_writes.py",
     "kvnode/shard/budget.py",
     "kvnode/shard/client_sessions.py",

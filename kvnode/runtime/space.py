@@ -31,6 +31,7 @@ from kvnode.runtime.space_admission import (
     mib,
 )
 from kvnode.runtime.space_measurements import FLUSH_SIZE_BYTES_MIN, SpaceMeasurements
+from kvnode.shard.backlog import is_backlog_full
 from kvnode.shard.growth import adds_data
 from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
@@ -354,6 +355,10 @@ class Space:
         and only while a part of its reserve remains for deletes.
         """
         replica = self._driver.replicas[shard]
+        if is_backlog_full(replica, self._driver.replicas):
+            # The repair of a damaged replica may need a majority that includes it.
+            if committed > 0 or not (replica.is_damaged and self._is_needed_for_majority(replica)):
+                return 0
         # A backlog whose end is not in sight must leave room for the short backlogs of other shards.
         excess_bytes_max = self.measured.capacity.reserve_bytes // (4 if committed <= len(entries) else 8)
         for count, entry in enumerate(entries):

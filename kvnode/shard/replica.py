@@ -205,6 +205,11 @@ class Replica:
         return self.is_leader and self.raft.transfer is None
 
     @property
+    def is_damaged(self) -> bool:
+        """True if the replica applies no entries until a snapshot has repaired it."""
+        return self.awaits_repair or self.machine.rows.corruption is not None
+
+    @property
     def applied(self) -> Index:
         """The index of the last applied entry."""
         return self.machine.applied
@@ -349,12 +354,8 @@ class Replica:
             result = self.raft.out_answers[-1].message
             result.out_of_space = result.success
             # A snapshot can replace only committed entries.
-            result.wants_snapshot = result.success and self.raft.disk_full and append.commit > result.index
-        elif not append.entries and (self.awaits_repair or self.machine.rows.corruption is not None):
-            # The leader is waiting for this replica to apply its backlog. It cannot before a repair, and the
-            # repair may need a majority that includes it.
-            result = self.raft.out_answers[-1].message
-            result.wants_snapshot = result.success and append.commit > result.index
+            is_stuck = self.raft.disk_full or self.is_damaged
+            result.wants_snapshot = result.success and is_stuck and append.commit > result.index
 
     def _reject_for_space(self, sender: NodeName, append: ShardAppend, token: object, now: Seconds) -> None:
         """Reject the entries, but take the commit index. Only applied entries can leave a full WAL.
@@ -747,7 +748,7 @@ class Replica:
     def _apply(self) -> bool:
         machine = self.machine
         raft = self.raft
-        if self.installing or self.awaits_repair or machine.rows.corruption is not None:
+        if self.installing or self.is_damaged:
             return False
         if not self.may_apply:
             return machine.applied < raft.applicable

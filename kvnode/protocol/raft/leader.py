@@ -33,8 +33,6 @@ SHORT_RETRY: Final[Seconds] = 0.05
 """The pause before the next append after a broken connection or a partly accepted append."""
 COMMIT_BROADCAST_DELAY: Final[Seconds] = 0.01
 """The time a new commit index waits to be piggybacked on an append before an empty append carries it."""
-WINDOWS_UNAPPLIED_MAX: Final = 4
-"""The windows from the WAL that a follower may have received but not applied. This bounds its memory."""
 
 
 class ReadReady:
@@ -244,15 +242,7 @@ def _window_for(r: Raft, peer: NodeName, progress: Progress, now: Seconds) -> Ra
     window = progress.window
     if window is not None and window.offset < progress.next <= window.last_index:
         return window
-    progress.window_ends = [end for end in progress.window_ends if progress.applied < end < progress.next]
-    is_sent = window is not None and progress.next == window.last_index + 1
-    if is_sent and len(progress.window_ends) >= WINDOWS_UNAPPLIED_MAX:
-        # Only responses report the applied index, so poll with empty appends once none is in flight.
-        if progress.mode is Mode.PROBE:
-            return window
-        if progress.match + 1 == progress.next:
-            _probe_later(r, progress, now + SHORT_RETRY)
-    elif not progress.is_reading:
+    if not progress.is_reading:
         progress.is_reading = True
         r.out_window_for.append(peer)
     return None
@@ -271,8 +261,6 @@ def on_window_read(r: Raft, peer: NodeName, index: Index, window: RaftLog | None
         return
     if window is not None:
         progress.window = window
-        if window.last_index not in progress.window_ends:
-            progress.window_ends.append(window.last_index)
     r.append_wanted[peer] = None
 
 
@@ -281,7 +269,6 @@ def _send_snapshot(r: Raft, peer: NodeName, progress: Progress, reason: str) -> 
     progress.mode = Mode.SNAPSHOT
     progress.snapshot_reason = reason
     progress.window = None
-    progress.window_ends = []
     r.out_snapshot_to.append(peer)
 
 

@@ -7,7 +7,7 @@ REPLICATE pipelines appends optimistically. SNAPSHOT waits until the follower ha
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 from kvnode.protocol.raft.log import RaftLog
@@ -41,8 +41,6 @@ class Progress:
     """Committed entries that were read from the WAL, because the log in memory no longer has them."""
     is_reading: bool = False
     """True while the driver reads the next window."""
-    window_ends: list[Index] = field(default_factory=list)
-    """The last index of each window that the follower may not have applied yet."""
     commit_sent: Index = 0
     """The commit index that the last append carried."""
     heartbeat_commit: Index = 0
@@ -72,7 +70,6 @@ class Progress:
     def forget_log(self) -> None:
         """Discard what the follower has acknowledged, and repeat the last probe."""
         self.match = self.applied = self.heartbeat_commit = 0
-        self.window_ends = []
         self.probe(self.next)
 
     def on_success(self, index: Index) -> bool:

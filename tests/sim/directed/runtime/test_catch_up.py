@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 
 import pytest
 
 from kvapi.v1 import cluster_pb2
-from kvclient import AsyncClient
-from kvnode.protocol.raft import leader
+from kvclient import AsyncClient, OutcomeUnknown
+from kvnode import limits
 from kvnode.runtime import flusher
 from kvnode.storage.disk import RETAINED_PREFIX
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
@@ -21,6 +22,7 @@ VALUE = b"v" * 100_000
 @pytest.fixture(autouse=True)
 def _retention(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SimulatedCluster, "wal_retention_bytes", 64 * MIB)
+    monkeypatch.setattr(limits, "APPLY_BACKLOG_SIZE_BYTES_MAX", 2 * MIB)
 
 
 def retained(cluster: SimulatedCluster, name: str) -> list[str]:
@@ -138,8 +140,28 @@ async def test_follower_that_cannot_apply_receives_only_a_few_windows(
     with monkeypatch.context() as patch:
         patch.setattr(cluster.node("n3").storage.flusher, "tick", lambda: None)
         await asyncio.sleep(5)
-        assert MIB < replica.raft.log.size_bytes_after(replica.applied) <= leader.WINDOWS_UNAPPLIED_MAX * MIB
+        assert MIB < replica.raft.log.size_bytes_after(replica.applied) <= 3 * MIB
     assert await snapshots_to_catch_up(cluster) == 0
+
+
+@pytest.mark.parametrize("stalled", [("n3",), ("n2", "n3")])
+@on_simulated_cluster(shards=4)
+async def test_followers_with_stalled_stores_fall_behind_instead_of_collecting_entries(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch, stalled: tuple[str, ...]
+) -> None:
+    replicas = cluster.node("n3").replicas.values()
+    with monkeypatch.context() as patch:
+        for name in stalled:
+            patch.setattr(cluster.node(name).storage.flusher, "tick", lambda: None)
+            cluster.node(name).storage.driver.pause_applying(True)
+        with pytest.raises(OutcomeUnknown) if "n2" in stalled else nullcontext():
+            for number in range(80):
+                await kv.put(f"key/{number}", VALUE)
+        assert 2 * MIB < sum(each.raft.log.size_bytes_after(each.applied) for each in replicas) < 4 * MIB
+    await kv.put("last", VALUE, timeout=5)
+    leaders = cluster.node("n1").replicas
+    await cluster.until(lambda: all(each.applied == leaders[each.shard].applied for each in replicas), 10)
+    assert cluster.node("n3").peers.snapshots.installed == 0
 
 
 @on_simulated_cluster()

@@ -83,19 +83,6 @@ def test_one_rejection_skips_a_window_of_a_conflicting_term() -> None:
     assert sent(raft) == (50, 50)
 
 
-def test_leader_polls_a_follower_that_has_not_applied_its_windows() -> None:
-    raft = leader_with_follower_at(10)
-    end = 10
-    for _ in range(leader.WINDOWS_UNAPPLIED_MAX):
-        read_window(raft, end + 1, end + 10)
-        assert sent(raft) == (end, 10)
-        end += 10
-        raft.result("b", end, applied=10)
-    assert (sent(raft), sent(raft, 100.1), raft.out_window_for) == (None, (end, 0), [])
-    raft.result("b", end, applied=20)
-    read_window(raft, end + 1, end + 10)
-
-
 def test_new_leader_keeps_the_need_of_a_replica_that_has_not_responded() -> None:
     raft = DrivenRaft(term=3, offset=100, commit=100)
     raft.on_heartbeat("b", ShardHeartbeat(term=3, needed_after=40), 100.0)
