@@ -8390,6 +8390,8 @@ class WriteGap(protobuf.Message):
         "expires",
         "place",
         "replaces_ttl",
+        "restarted",
+        "used_ms",
     )
     AWAITED_FIELD: Final = 1
     BEFORE_FIELD: Final = 3
@@ -8405,6 +8407,8 @@ class WriteGap(protobuf.Message):
         added: int | None = None,
         expires: int = 0,
         replaces_ttl: bool = False,
+        used_ms: int = 0,
+        restarted: int | None = None,
     ) -> None:
         self.awaited = awaited
         self.place = place
@@ -8414,6 +8418,8 @@ class WriteGap(protobuf.Message):
         self.added = added
         self.expires = expires
         self.replaces_ttl = replaces_ttl
+        self.used_ms = used_ms
+        self.restarted = restarted
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -8433,6 +8439,10 @@ class WriteGap(protobuf.Message):
             protobuf.write_uint64(out, 7, self.expires)
         if self.replaces_ttl:
             protobuf.write_boolean(out, 8, self.replaces_ttl)
+        if self.used_ms:
+            protobuf.write_uint64(out, 9, self.used_ms)
+        if self.restarted is not None:
+            protobuf.write_sint64(out, 10, self.restarted)
         return out.getvalue()
 
     @staticmethod
@@ -8466,6 +8476,10 @@ class WriteGap(protobuf.Message):
                 decoded.expires = reader.uint64()
             elif tag == 64:
                 decoded.replaces_ttl = reader.boolean()
+            elif tag == 72:
+                decoded.used_ms = reader.uint64()
+            elif tag == 80:
+                decoded.restarted = reader.sint64()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -8475,7 +8489,20 @@ class WriteGap(protobuf.Message):
 class WriteOrder(protobuf.Message):
     """The message `kvapi.v1.WriteOrder`."""
 
-    __slots__ = ("gaps", "overtaken", "overtaken_at", "place", "replaced", "seen", "sequence", "ttl_id")
+    __slots__ = (
+        "expired_ms",
+        "expired_value",
+        "gaps",
+        "merged_at",
+        "overtaken",
+        "overtaken_at",
+        "place",
+        "replaced",
+        "replaced_at",
+        "seen",
+        "sequence",
+        "ttl_id",
+    )
     OVERTAKEN_FIELD: Final = 4
     REPLACED_FIELD: Final = 6
     GAPS_FIELD: Final = 8
@@ -8491,6 +8518,10 @@ class WriteOrder(protobuf.Message):
         replaced: list[OriginPosition] | None = None,
         ttl_id: int = 0,
         gaps: list[WriteGap] | None = None,
+        replaced_at: int = 0,
+        merged_at: int = 0,
+        expired_ms: int = 0,
+        expired_value: bytes | None = None,
     ) -> None:
         self.sequence = sequence
         self.place = place
@@ -8500,6 +8531,10 @@ class WriteOrder(protobuf.Message):
         self.replaced: list[OriginPosition] = [] if replaced is None else replaced
         self.ttl_id = ttl_id
         self.gaps: list[WriteGap] = [] if gaps is None else gaps
+        self.replaced_at = replaced_at
+        self.merged_at = merged_at
+        self.expired_ms = expired_ms
+        self.expired_value = expired_value
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -8519,6 +8554,14 @@ class WriteOrder(protobuf.Message):
             protobuf.write_fixed64(out, 7, self.ttl_id)
         for gaps_item in self.gaps:
             protobuf.write_blob(out, 8, gaps_item.encode())
+        if self.replaced_at:
+            protobuf.write_uint64(out, 9, self.replaced_at)
+        if self.merged_at:
+            protobuf.write_uint64(out, 10, self.merged_at)
+        if self.expired_ms:
+            protobuf.write_uint64(out, 11, self.expired_ms)
+        if self.expired_value is not None:
+            protobuf.write_blob(out, 12, self.expired_value)
         return out.getvalue()
 
     @staticmethod
@@ -8552,6 +8595,14 @@ class WriteOrder(protobuf.Message):
                 decoded.ttl_id = reader.fixed64()
             elif tag == 66:
                 decoded.gaps.append(WriteGap.read(reader, reader.enter()))
+            elif tag == 72:
+                decoded.replaced_at = reader.uint64()
+            elif tag == 80:
+                decoded.merged_at = reader.uint64()
+            elif tag == 88:
+                decoded.expired_ms = reader.uint64()
+            elif tag == 98:
+                decoded.expired_value = reader.blob()
             else:
                 raise UnusualEncoding
         reader.leave(end)

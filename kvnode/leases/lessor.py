@@ -148,11 +148,8 @@ class Lessor(Subsystem):
     def _maybe_start_clock(self, replica: Replica) -> None:
         expiry = replica.machine.expiry
         raft = replica.raft
-        if (
-            replica.lease_clock.term != raft.term
-            and not expiry.is_idle
-            and replica.applied >= raft.term_start_index
-        ):
+        # The clock runs without expiring keys too, because another replica may have pending ones.
+        if replica.lease_clock.term != raft.term and replica.applied >= raft.term_start_index:
             replica.lease_clock.start(raft.term, expiry.lease_time_ms, self.monotonic)
 
     def _propose(

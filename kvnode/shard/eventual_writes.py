@@ -12,7 +12,7 @@ from kvnode.codec.messages import OriginPosition, TransactionPart, WriteOrder
 from kvnode.errors import CorruptRow
 from kvnode.invariant import invariant
 from kvnode.protocol.counter_value import plus
-from kvnode.protocol.eventual.conflict import HORIZON, Register, note_replaced
+from kvnode.protocol.eventual.conflict import HORIZON, Register, note_expired, note_replaced
 from kvnode.protocol.eventual.content import Content
 from kvnode.protocol.eventual.seen import Seen, Vector, covers, origin_of, union
 from kvnode.protocol.eventual.watermarks import Watermarks
@@ -193,6 +193,10 @@ class EventualWrites:
         content = register.content
         if old is None or content.expires != old.expires:  # A stored TTL ends with an event of its own.
             content = content.at(register.now_ms)
+        register.order.expired_ms = 0
+        register.order.expired_value = None
+        if content.expires != register.content.expires:
+            note_expired(register.order, register.content.value, register.content.expires)
         register.order.ttl_id = 0 if content.ttl_id == content.expires else content.ttl_id
         self._writer.write(
             write.key,
@@ -256,13 +260,13 @@ def register_of(key: bytes, version: Version | None, archive: TombstoneArchive) 
     earlier = None if version is None else archive.get(key)
     if earlier is not None:
         deleted = WriteOrder.decode(earlier.order)
-        note_replaced(order, deleted.replaced, deleted.overtaken_at)
+        note_replaced(order, deleted.replaced, deleted.replaced_at)
     for prefix in archive.prefixes_of(key):
         deletion = archive.get_prefix(prefix)
         if deletion is not None:
             seen = WriteOrder.decode(deletion.order).overtaken
             order.overtaken = union(order.overtaken, seen)
-            order.replaced = union(order.replaced, seen)
+            note_replaced(order, seen, deletion.revision)
             order.overtaken_at = max(order.overtaken_at, deletion.revision)
     if version is None:  # Any forgotten tombstone may have been that of this key.
         register = Register(0, Origin("", 0), 0, archive.forgotten, order)

@@ -11,6 +11,7 @@ import xxhash
 
 from kvnode import rules
 from kvnode.codec.messages import CollectCommand, WriteOrder
+from kvnode.protocol.eventual.conflict import note_expired
 from kvnode.shard.budget import Budget, write_cost
 from kvnode.shard.evaluate import Write as StrongWrite
 from kvnode.shard.event_buffer import EventBuffer
@@ -32,7 +33,7 @@ def inherited_order(old: Version | None, expires: int = 0) -> bytes:
     order = WriteOrder.decode(old.order)
     return WriteOrder(
         replaced=order.replaced,
-        overtaken_at=order.overtaken_at if order.replaced else 0,
+        replaced_at=order.replaced_at if order.replaced else 0,
         ttl_id=order.ttl_id if expires and expires == old.expires else 0,
     ).encode()
 
@@ -120,6 +121,7 @@ class RowWriter:
         # that version is then not superseded by the expiry.
         order = WriteOrder.decode(old.order)
         order.ttl_id = ttl_id_of(old)
+        note_expired(order, old.value, old.expires or self._rows.expiry.lease_time_ms)
         self.write(
             key,
             None,

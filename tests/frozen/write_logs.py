@@ -201,6 +201,10 @@ def delayed_writes(log: Recorder) -> None:
         log.sequence("after a gap", eventual(15 + number, b"gap", increment=1, after=_vector(d=number)))
     for number in range(1, rules.WRITE_GAPS_MAX + 2):
         log.sequence("into a gap", eventual(number, b"gap", b"100", node="d", base=0, hlc=NOW + 99))
+    for number in (1, 2):
+        value = bytes(rules.EXPIRED_VALUE_SIZE_BYTES_MAX - 1 + number)
+        expired = {"keep_ttl": True, "ttl_ms": 5, "waited_ms": 9, "after": _vector(f=1)}
+        log.sequence("that has expired after a gap", eventual(number, b"x", value, node="e", **expired))
     log.do("after pending increments", transact={"part": {"then": [put(b"n")], "after": _vector(c=2)}})
     log.do(retire={"node": "b", "incarnation": 1})
 

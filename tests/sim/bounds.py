@@ -131,6 +131,7 @@ EXEMPT: dict[str, tuple[str, ...]] = {
         "ACKS_MAX",
         "MEMBER_NAME_SIZE_MAX",
         "SEEN_NODES_MAX",
+        "EXPIRED_VALUE_SIZE_BYTES_MAX",
         "AWAITED_WRITES_MAX",
         "WRITE_GAPS_MAX",
         "SESSION_TOKEN_SIZE_BYTES_MAX",

@@ -241,7 +241,7 @@ class EventualWrite(_message.Message):
     def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., sequence: _Optional[int] = ..., hlc: _Optional[int] = ..., base: _Optional[int] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., deletion: bool = ..., traceparent: _Optional[str] = ..., increment: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., keep_ttl: bool = ..., committed: _Optional[int] = ..., received: _Optional[int] = ..., received_term: _Optional[int] = ..., after: _Optional[_Iterable[_Union[_kv_pb2.OriginPosition, _Mapping]]] = ..., skipped: _Optional[int] = ..., replaced_by: _Optional[int] = ..., is_pinned: bool = ..., waited_ms: _Optional[int] = ..., place: _Optional[int] = ..., kept_ttl_ms: _Optional[int] = ..., seen_ttl: _Optional[int] = ...) -> None: ...
 
 class WriteOrder(_message.Message):
-    __slots__ = ("sequence", "place", "seen", "overtaken", "overtaken_at", "replaced", "ttl_id", "gaps")
+    __slots__ = ("sequence", "place", "seen", "overtaken", "overtaken_at", "replaced", "ttl_id", "gaps", "replaced_at", "merged_at", "expired_ms", "expired_value")
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     PLACE_FIELD_NUMBER: _ClassVar[int]
     SEEN_FIELD_NUMBER: _ClassVar[int]
@@ -250,6 +250,10 @@ class WriteOrder(_message.Message):
     REPLACED_FIELD_NUMBER: _ClassVar[int]
     TTL_ID_FIELD_NUMBER: _ClassVar[int]
     GAPS_FIELD_NUMBER: _ClassVar[int]
+    REPLACED_AT_FIELD_NUMBER: _ClassVar[int]
+    MERGED_AT_FIELD_NUMBER: _ClassVar[int]
+    EXPIRED_MS_FIELD_NUMBER: _ClassVar[int]
+    EXPIRED_VALUE_FIELD_NUMBER: _ClassVar[int]
     sequence: int
     place: int
     seen: int
@@ -258,10 +262,14 @@ class WriteOrder(_message.Message):
     replaced: _containers.RepeatedCompositeFieldContainer[_kv_pb2.OriginPosition]
     ttl_id: int
     gaps: _containers.RepeatedCompositeFieldContainer[WriteGap]
-    def __init__(self, sequence: _Optional[int] = ..., place: _Optional[int] = ..., seen: _Optional[int] = ..., overtaken: _Optional[_Iterable[_Union[_kv_pb2.OriginPosition, _Mapping]]] = ..., overtaken_at: _Optional[int] = ..., replaced: _Optional[_Iterable[_Union[_kv_pb2.OriginPosition, _Mapping]]] = ..., ttl_id: _Optional[int] = ..., gaps: _Optional[_Iterable[_Union[WriteGap, _Mapping]]] = ...) -> None: ...
+    replaced_at: int
+    merged_at: int
+    expired_ms: int
+    expired_value: bytes
+    def __init__(self, sequence: _Optional[int] = ..., place: _Optional[int] = ..., seen: _Optional[int] = ..., overtaken: _Optional[_Iterable[_Union[_kv_pb2.OriginPosition, _Mapping]]] = ..., overtaken_at: _Optional[int] = ..., replaced: _Optional[_Iterable[_Union[_kv_pb2.OriginPosition, _Mapping]]] = ..., ttl_id: _Optional[int] = ..., gaps: _Optional[_Iterable[_Union[WriteGap, _Mapping]]] = ..., replaced_at: _Optional[int] = ..., merged_at: _Optional[int] = ..., expired_ms: _Optional[int] = ..., expired_value: _Optional[bytes] = ...) -> None: ...
 
 class WriteGap(_message.Message):
-    __slots__ = ("awaited", "place", "before", "before_place", "before_hlc", "added", "expires", "replaces_ttl")
+    __slots__ = ("awaited", "place", "before", "before_place", "before_hlc", "added", "expires", "replaces_ttl", "used_ms", "restarted")
     AWAITED_FIELD_NUMBER: _ClassVar[int]
     PLACE_FIELD_NUMBER: _ClassVar[int]
     BEFORE_FIELD_NUMBER: _ClassVar[int]
@@ -270,6 +278,8 @@ class WriteGap(_message.Message):
     ADDED_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_FIELD_NUMBER: _ClassVar[int]
     REPLACES_TTL_FIELD_NUMBER: _ClassVar[int]
+    USED_MS_FIELD_NUMBER: _ClassVar[int]
+    RESTARTED_FIELD_NUMBER: _ClassVar[int]
     awaited: _kv_pb2.OriginPosition
     place: int
     before: _kv_pb2.OriginPosition
@@ -278,7 +288,9 @@ class WriteGap(_message.Message):
     added: int
     expires: int
     replaces_ttl: bool
-    def __init__(self, awaited: _Optional[_Union[_kv_pb2.OriginPosition, _Mapping]] = ..., place: _Optional[int] = ..., before: _Optional[_Union[_kv_pb2.OriginPosition, _Mapping]] = ..., before_place: _Optional[int] = ..., before_hlc: _Optional[int] = ..., added: _Optional[int] = ..., expires: _Optional[int] = ..., replaces_ttl: bool = ...) -> None: ...
+    used_ms: int
+    restarted: int
+    def __init__(self, awaited: _Optional[_Union[_kv_pb2.OriginPosition, _Mapping]] = ..., place: _Optional[int] = ..., before: _Optional[_Union[_kv_pb2.OriginPosition, _Mapping]] = ..., before_place: _Optional[int] = ..., before_hlc: _Optional[int] = ..., added: _Optional[int] = ..., expires: _Optional[int] = ..., replaces_ttl: bool = ..., used_ms: _Optional[int] = ..., restarted: _Optional[int] = ...) -> None: ...
 
 class SequenceCommand(_message.Message):
     __slots__ = ("writes",)

@@ -62,7 +62,7 @@ def changed(old: Content, write: Write, now_ms: int, age_ms: int, has_seen_old: 
         write: The write.
         now_ms: The current lease time. The result may have expired before it.
         age_ms: The time that has certainly passed since the write was accepted.
-        has_seen_old: True if the write has seen the version that has this content.
+        has_seen_old: True if the write has seen all writes that have led to `old`.
     """
     is_same_ttl = old.has_ttl_seen_by(write)
     if is_same_ttl and not write.kept_ttl_ms:
@@ -78,5 +78,7 @@ def changed(old: Content, write: Write, now_ms: int, age_ms: int, has_seen_old: 
         return Content(value, expiry_of(write.kept_ttl_ms, now_ms - age_ms), ttl_id=old.ttl_id)
     if write.adds and old.value is not None and not (is_same_ttl if old.is_temporary else has_seen_old):
         # The sum includes writes that the origin does not know, so the origin cannot tell when it expires.
+        if write.has_expired_after(age_ms):
+            return old.with_value(value)
         return Content(value, expiry_of(write.ttl_ms, now_ms))
     return Content(value, expiry_of(write.ttl_ms, now_ms - age_ms), ttl_id=write.hlc if write.ttl_ms else 0)

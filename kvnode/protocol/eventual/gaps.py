@@ -15,11 +15,11 @@ from typing import Final
 from kvnode import rules
 from kvnode.codec.messages import OriginPosition, WriteGap, WriteOrder
 from kvnode.protocol.counter_value import NUMBER_MAX, NUMBER_MIN, plus
-from kvnode.protocol.eventual.content import Content
+from kvnode.protocol.eventual.content import Content, expiry_of
 from kvnode.protocol.eventual.seen import Vector, covers, origin_of
 from kvnode.protocol.eventual.watermarks import Watermarks
 from kvnode.protocol.eventual.write import Write
-from kvnode.types import Hlc, Index, Origin
+from kvnode.types import Change, Hlc, Index, Origin
 
 _NOWHERE: Final = OriginPosition()
 
@@ -46,11 +46,16 @@ def open_gaps(order: WriteOrder, missing: Vector, following: WriteGap) -> None:
     for position in missing:
         gap = WriteGap.decode(following.encode())
         gap.awaited = position
-        ranks = {_rank(each): each for each in order.gaps if _awaited(each).node == position.node}
-        if len(order.gaps) < rules.WRITE_GAPS_MAX + (0 if ranks else rules.SEEN_NODES_MAX):
-            order.gaps += [] if _rank(gap) in ranks else [gap]
-        elif ranks and max(ranks) < _rank(gap):
-            ranks[max(ranks)].awaited = position
+        same_node = [each for each in order.gaps if _awaited(each).node == position.node]
+        if any(_rank(each) == _rank(gap) for each in same_node):
+            continue
+        if len(same_node) >= rules.WRITE_GAPS_MAX:
+            # A write in the merged gap counts too many increments after it, but none is lost.
+            same_node[0].awaited = same_node[1].awaited
+            same_node[0].place = max(same_node[0].place, same_node[1].place)
+            order.gaps = [each for each in order.gaps if each is not same_node[1]]
+        if len(order.gaps) < rules.WRITE_GAPS_MAX + rules.SEEN_NODES_MAX:
+            order.gaps.append(gap)
     order.gaps.sort(key=_rank)
 
 
@@ -61,22 +66,39 @@ def set_before(gap: WriteGap, origin: Origin, sequence: int, place: Index, hlc: 
     gap.before_hlc = hlc
 
 
-def add_after_gaps(order: WriteOrder, write: Write, own: WriteGap | None, expires: int) -> None:
-    """Add a write's effect to the gaps before it. It fills the gap `own`, and its TTL ends at `expires`."""
-    change = write.change
-    expires = max(1, expires) if expires else 0
+def _sum(number: int | None, change: Change) -> int | None:
+    if number is None or not isinstance(change, int):
+        return None
+    return number + change if NUMBER_MIN <= number + change <= NUMBER_MAX else None
+
+
+def add_after_gaps(order: WriteOrder, write: Write, own: WriteGap | None, accepted_ms: int) -> None:
+    """Add a write's effect to the gaps before it. It fills the gap `own`, and has this lease time."""
+    expires = max(1, expiry_of(write.ttl_ms, accepted_ms)) if write.ttl_ms else 0
     for gap in order.gaps:
         awaited = _awaited(gap)
         if own is not None and not covers(write.seen.after, origin_of(awaited), awaited.sequence):
             continue
-        total = gap.added + change if gap.added is not None and isinstance(change, int) else None
-        gap.added = total if total is not None and NUMBER_MIN <= total <= NUMBER_MAX else None
-        gap.expires = gap.expires or expires
-        gap.replaces_ttl = gap.replaces_ttl or not write.keep_ttl
+        if 0 < gap.expires <= accepted_ms:
+            gap.expires = 0
+            gap.restarted = 0
+            if gap.replaces_ttl:  # No write in the gap can have outlasted that TTL.
+                gap.added = None
+        gap.added = _sum(gap.added, write.change)
+        gap.restarted = _sum(gap.restarted, write.change)
+        if own is not None and own.replaces_ttl:
+            gap.expires = own.expires
+        elif write.keep_ttl:
+            gap.expires = gap.expires or expires
+        else:
+            gap.expires = expires or (0 if own is None else own.expires)
+        if not gap.replaces_ttl:
+            gap.used_ms = max(gap.used_ms, accepted_ms)
+            gap.replaces_ttl = not write.keep_ttl
 
 
 def wins_in(gap: WriteGap, write: Write, seen: Index, hlc: Hlc) -> bool:
-    """Return True if a put or delete replaces the version before its gap."""
+    """Return True if a write follows the version before its gap."""
     before = gap.before or _NOWHERE
     return (
         seen >= gap.before_place
@@ -86,18 +108,23 @@ def wins_in(gap: WriteGap, write: Write, seen: Index, hlc: Hlc) -> bool:
     )
 
 
-def replayed(gap: WriteGap, write: Write, written: Content, current: Content, now_ms: int) -> Content:
-    """Return the content if the write takes effect in the gap. After `current`, it would give `written`."""
-    left = written.at(now_ms)
+def replayed(gap: WriteGap, write: Write, written: Content, current: Content) -> Content:
+    """Return the content if the write takes effect in the gap. After `current`, it would give `written`.
+
+    All three contents may have expired.
+    """
+    left = written if written.expires == current.expires else written.at(gap.used_ms)
     if gap.added is None:
-        value = current.value
+        value = left.value if current.value is None else current.value
+    elif gap.restarted is not None and not (left.is_temporary or write.adds):
+        value = plus(None, gap.restarted)
     elif write.adds:
         value = written.value
     else:
         value = plus(left.value, gap.added) or left.value
-    if gap.replaces_ttl:
-        return current if current.value is None else current.with_value(value)
-    return left.with_value(value) if left.is_temporary else Content(value, gap.expires)
+    if left.is_temporary and not gap.replaces_ttl:
+        return left.with_value(value)
+    return current.with_value(value) if gap.replaces_ttl else Content(value, gap.expires)
 
 
 def close_gaps(order: WriteOrder, sequenced: Watermarks) -> None:

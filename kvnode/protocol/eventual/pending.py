@@ -35,32 +35,43 @@ UNLIMITED: Final = 1 << 60
 """A byte budget that is never exhausted."""
 
 
+class _Extension:
+    """Shared by the writes of a counter whose TTL increments keep replacing. They expire together."""
+
+    def __init__(self) -> None:
+        self.since: Seconds = 0.0
+        self.last: Write | None = None
+        """The last of those increments, which was stored at `since`. None once its TTL is known to have ended."""
+
+
 class _PendingWrite:
-    __slots__ = ("age_ms_min", "is_extended", "offset_bytes", "sequence", "since", "write")
+    __slots__ = ("extension", "offset_bytes", "sequence", "since", "write")
 
     def __init__(self, since: Seconds, write: Write, offset_bytes: int) -> None:
         self.since = since
-        self.is_extended = False
-        """True if a later increment has replaced the write's TTL in time, so that it must not end."""
-        self.age_ms_min = 0
-        """The age that a later write proves by having found the TTL ended. A restart does not lose it."""
+        self.extension: _Extension | None = None
         self.write = write
         self.sequence = write.sequence
         self.offset_bytes = offset_bytes
         """The queue's `total_bytes` before this write."""
 
 
-def _close_ttl(same_key: dict[_PendingWrite, Write], write: Write) -> None:
-    """Tell the writes that share the TTL `write.seen_ttl` whether it has ended or has been replaced."""
+def _close_ttl(same_key: dict[_PendingWrite, Write], new: _PendingWrite) -> None:
+    """Tell the writes that share the TTL which `new` has seen whether it has ended or has been replaced."""
+    sharing: list[_PendingWrite] = []
     for held in reversed(same_key.keys()):
         earlier = held.write
-        if write.seen_ttl == (earlier.hlc if earlier.decides_ttl else earlier.seen_ttl):
-            if write.kept_ttl_ms:
-                held.is_extended = True
-            else:
-                held.age_ms_min = earlier.lifetime_ms + 1
+        if new.write.seen_ttl == (earlier.hlc if earlier.decides_ttl else earlier.seen_ttl):
+            sharing.append(held)
         if earlier.decides_ttl:
-            return
+            break
+    extension = (sharing[-1].extension if sharing else None) or _Extension()
+    extension.since = new.since
+    extension.last = new.write if new.write.kept_ttl_ms else None
+    if extension.last is not None:
+        new.extension = extension
+    for held in sharing:
+        held.extension = extension
 
 
 class _Queue:
@@ -242,7 +253,7 @@ class PendingWrites:
         if same_key:
             self._note_successor(same_key, write)
             if write.seen_ttl and write.decides_ttl:
-                _close_ttl(same_key, write)
+                _close_ttl(same_key, held)
         same_key[held] = write
         self.size += 1
         self.size_bytes += write.size_bytes
@@ -295,14 +306,21 @@ class PendingWrites:
 
     def _aged(self, held: _PendingWrite, now: Seconds) -> Write:
         """Return the write with the time that it has certainly waited, if a TTL makes that relevant."""
-        if not held.write.lifetime_ms:
+        if held.write.is_blind and not held.write.ttl_ms:
             return held.write
         waited_ms = held.write.waited_ms + stalled_ms(now - held.since, self._drift_max)
-        waited_ms = 0 if held.is_extended else max(waited_ms, held.age_ms_min)
+        extension = held.extension
+        if extension is not None:
+            last = extension.last
+            if last is None:  # A restart loses the ages of pending writes, but not this proof.
+                waited_ms = max(waited_ms, held.write.lifetime_ms + 1)
+            elif last.hlc != held.write.hlc:
+                age_ms = last.waited_ms + stalled_ms(now - extension.since, self._drift_max)
+                waited_ms = waited_ms if last.has_expired_after(age_ms) else 0
         if waited_ms == held.write.waited_ms:
             return held.write
         write = held.write.copy()
-        write.waited_ms = min(max(write.ttl_ms, write.kept_ttl_ms) + 1, waited_ms)
+        write.waited_ms = min(waited_ms, UNLIMITED)
         return write
 
     def last_deciding_ttl(self, key: bytes, now: Seconds) -> tuple[Write, int] | None:

@@ -110,6 +110,10 @@ class Write(Value):
         """The time after which the write's effect ends at its origin, or 0 if it does not expire."""
         return self.ttl_ms if self.decides_ttl else self.kept_ttl_ms
 
+    def has_expired_after(self, age_ms: int) -> bool:
+        """Return True if the write's effect has ended at its origin when the write has this age."""
+        return 0 < self.lifetime_ms < age_ms
+
     @property
     def ttl_left_ms(self) -> int | None:
         """The TTL that remains after the time for which the write was pending, or None if it has no TTL."""

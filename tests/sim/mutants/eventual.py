@@ -145,6 +145,18 @@ MUTANTS = (
         (Change("kvnode.shard.replica", "after = seen.after", "after = []"),),
     ),
     Mutant(
+        "own-writes-not-awaited",
+        "A strong write overtakes its client's stranded write of the key that it depends on.",
+        ("program-order",),
+        (Change("kvnode.routing.session", "return found[: limits.AWAITED_WRITES_MAX]", "return []"),),
+    ),
+    Mutant(
+        "no-gap-for-a-late-write",
+        "A stranded put loses to its client's later eventual increment.",
+        ("program-order",),
+        (Change("kvnode.protocol.eventual.gaps", "order.gaps.append(gap)", "pass"),),
+    ),
+    Mutant(
         "stamps-compared-by-milliseconds",
         "Timestamps are compared only to the millisecond, so within one millisecond the later arrival wins "
         "(gocql issue 800).",

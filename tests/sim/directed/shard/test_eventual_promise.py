@@ -343,7 +343,7 @@ async def test_late_increment_with_a_ttl_deletes_nothing_early(
         found = {item.key: item.text async for item in kv.range(prefix="", consistency="eventual")}
     assert found == {b"sliding": "4", b"window": "1"}
     await cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"shared", value=b"1000"), timeout=1)
-    assert await healed(cluster, kv) == {"shared": "1001", "sliding": "4", "window": "1"}
+    assert await healed(cluster, kv) == {"shared": "1000", "sliding": "4", "window": "1"}
 
 
 @on_simulated_cluster()
@@ -471,6 +471,85 @@ async def test_only_the_current_window_of_a_site_joins_that_of_the_majority(
         await cluster.stub("n3").Increment(request, timeout=1)
     await kv.increment("hits", by=100, ttl=8)
     assert await healed(cluster, kv) == {"hits": "101"}
+
+
+@pytest.mark.parametrize(("first", "second"), [("n1", "n3"), ("n3", "n1")])
+@on_simulated_cluster()
+async def test_write_keeps_a_ttl_that_only_its_client_has_seen(
+    cluster: SimulatedCluster, kv: AsyncClient, first: str, second: str
+) -> None:
+    await kv.get("k")
+    cluster.cut_off("n3")
+    with through(cluster, kv, first):
+        for key in ("put", "incremented", "too late"):
+            await kv.put(key, "100", ttl=5, consistency="eventual")
+        await kv.increment("counter", ttl=5, consistency="eventual")
+    with through(cluster, kv, second):
+        await kv.increment("counter", consistency="eventual")
+        for _ in range(2):
+            await kv.put("put", "new", keep_ttl=True, consistency="eventual")
+            await kv.increment("incremented", consistency="eventual")
+        await asyncio.sleep(10)
+        await kv.increment("too late", consistency="eventual")
+    assert await healed(cluster, kv) == {"too late": "1"}
+
+
+@on_simulated_cluster()
+async def test_stranded_increments_do_not_shorten_the_life_of_a_later_put(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await kv.put_many({"strong": "0", "eventual": "0"})
+    await asyncio.sleep(0.3)
+    cluster.cut_off("n3")
+    with through(cluster, kv, "n3"):
+        for key, ttl in [("new", 5), ("strong", 30), ("eventual", 5)] * 2:
+            await kv.increment(key, ttl=ttl, keep_ttl=False, consistency="eventual")
+    await asyncio.sleep(10)
+    for key in ("new", "strong"):
+        await cluster.stub("n1").Put(kv_pb2.PutRequest(key_text=key, value=b"100", ttl_ms=600_000), timeout=1)
+    await put_at(cluster, "n1", "eventual", "100")
+    cluster.network.heal()
+    await asyncio.sleep(45)
+    assert await healed(cluster, kv) == {"new": "100", "strong": "102", "eventual": "102"}
+
+
+@on_simulated_cluster()
+async def test_client_that_alternates_between_both_sides_keeps_its_first_and_its_recent_puts(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await kv.get("k")
+    cluster.cut_off("n3")
+    for key in ["first", *["other"] * 20, "recent", "other"]:
+        with through(cluster, kv, "n3"):
+            await kv.put(key, "100", consistency="eventual")
+        with through(cluster, kv, "n1"):
+            await kv.increment("first", consistency="eventual")
+            await kv.increment("recent", consistency="eventual")
+    assert await healed(cluster, kv) == {"first": "123", "recent": "102", "other": "100"}
+
+
+@on_simulated_cluster()
+async def test_stranded_change_of_a_ttl_takes_effect_although_a_ttl_ends_meanwhile(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    for key, ttl in {"login": 5, "sliding": 5, "reset": 900, "reset and used": 900}.items():
+        await kv.put(key, "100", ttl=ttl)
+    await asyncio.sleep(0.3)
+    cluster.cut_off("n3")
+    with through(cluster, kv, "n3"):
+        await kv.put("login", "renewed", ttl=900, consistency="eventual")
+        await kv.increment("sliding", ttl=900, keep_ttl=False, consistency="eventual")
+        await kv.increment("long", ttl=900, consistency="eventual")
+        await kv.put("reset", "0", ttl=5, consistency="eventual")
+        await kv.delete("reset and used", consistency="eventual")
+    with through(cluster, kv, "n1"):
+        await kv.put("login", "edited", keep_ttl=True, consistency="eventual")
+        for key in ("reset", "reset and used", "long"):
+            await kv.increment(key, ttl=5, consistency="eventual")
+        await asyncio.sleep(12)
+        await kv.increment("reset and used", by=7, ttl=60, consistency="eventual")
+    expected = {"login": "edited", "sliding": "101", "long": "2", "reset and used": "7"}
+    assert await healed(cluster, kv) == expected
 
 
 @on_simulated_cluster()

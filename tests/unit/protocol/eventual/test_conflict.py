@@ -10,6 +10,8 @@ import pytest
 from kvnode import rules
 from kvnode.codec.messages import WriteOrder
 from kvnode.protocol.eventual.conflict import HORIZON, LATER_WRITE, STRONG_WRITE, Register, Superseded
+from kvnode.protocol.eventual.content import Content
+from kvnode.protocol.eventual.pending import PendingWrites
 from kvnode.protocol.eventual.seen import Seen, Vector, covers, including
 from kvnode.protocol.eventual.watermarks import Watermarks
 from kvnode.protocol.eventual.write import Write
@@ -137,3 +139,44 @@ def test_writes_of_a_client_take_effect_in_program_order_in_any_order_of_arrival
                 arrival,
             )
             assert last is not None or not register.order.gaps
+
+
+@pytest.mark.parametrize("change", [1, b"5"])
+def test_later_writes_do_not_make_a_forged_vector_effective_again(change: Change) -> None:
+    forged = write("a", 600, Write(Origin("b", 99), 1, 0, 0, b"k", b""))
+    honest = write("b", 700, write("c"), base=20, change=change)
+    assert (
+        outcomes(after_strong_write(), forged, honest, write("b", 800, base=20, change=change)) == [None] * 3
+    )
+
+
+def test_late_increment_does_not_carry_a_sum_past_the_end_of_its_window() -> None:
+    register = after_strong_write()
+    register.content = Content(b"90", expires=1_000)
+    register.now_ms = 1_010
+    late = write("a", change=1)
+    early = write("b", 2, late, change=1)
+    late.ttl_ms = early.ttl_ms = 1_000
+    outcomes(register, early, late)
+    assert (register.content.value, register.content.expires) == (b"92", 1_000)
+
+
+def test_write_sees_the_entries_that_arrive_during_its_sync_but_no_later_ones() -> None:
+    pending = PendingWrites(0, Origin("a", 1), 10, 0.5)
+    acknowledged = pending.accept(b"k", b"v", 1, 0, 0.0)
+    pending.on_durable(pending.me, 1)
+    syncing = pending.accept(b"k", b"v", 2, 0, 0.0)
+    pending.on_received(2, STRONG, TERM)
+    assert outcomes(after_strong_write(), acknowledged, syncing) == [(STRONG_WRITE, STRONG), None]
+
+
+def test_writes_of_an_earlier_incarnation_are_sent_and_sequenced_first() -> None:
+    pending = PendingWrites(0, Origin("a", 2), 10, 0.5)
+    pending.accept(b"new", b"v", 2, 0, 0.0)
+    pending.on_durable(pending.me, 1)
+    pending.restore(write("a"), 0, 0.0)
+    for incarnation in (1, 2):
+        origin = Origin("a", incarnation)
+        assert [batch.incarnation for batch in pending.batches_for("b", "b", 9, 999, 0.0)] == [incarnation]
+        assert [each.origin for each in pending.next_to_sequence(Watermarks(), 9, 999)] == [origin]
+        pending.on_peer_holds("b", origin, 1)
