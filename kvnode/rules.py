@@ -9,7 +9,7 @@ from typing import Final
 
 from kvcommon import keyspaces
 
-FROZEN_LOGS_CHECKSUM: Final = 0xD289E3A5
+FROZEN_LOGS_CHECKSUM: Final = 0x4E6A691B
 """The CRC-32 of the newest `effects.txt` in tests/frozen/. It stands for the rules that are not constants."""
 
 # ---- keys and time -----------------------------------------------------------------------------------------
