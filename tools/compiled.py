@@ -230,6 +230,7 @@ SERVER = (
     "kvnode/shard/version.py",
     "kvnode/shard/waiters.py",
     "kvnode/storage/checksums.py",
+    "kvnode/storage/digests.py",
     "kvnode/storage/frame.py",
     "kvnode/storage/long_keys.py",
     "kvnode/storage/memtable.py",

@@ -37,6 +37,7 @@ from kvnode.shard.expiry import EXPIRING, LEASED
 from kvnode.shard.failed_entry import MarkEntry, command_name, describe_entry, failure_in
 from kvnode.shard.row_layout import DATA, META
 from kvnode.shard.state_machine import StateMachine
+from kvnode.storage.digests import DIGEST_KEY
 from kvnode.storage.long_keys import LINK_SIZE_BYTES, ROOT_SIZE_BYTES
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import LmdbStore, Store, successor
@@ -255,7 +256,13 @@ class Salvage:
                 yield f"Shard {shard}: ALL ITS KEYS ARE LOST. It was on {', '.join(placement.now.voters)}."
                 continue
             yield ends[shard]
-            if others := len(replayed.source.corrupt_rows.get(shard, ())) - len(replayed.lost):
+            corrupt_rows = replayed.source.corrupt_rows.get(shard, {})
+            if DIGEST_KEY in corrupt_rows:
+                yield (
+                    f"Shard {shard}: the stored rows differ from those that were written. "
+                    "Unknown keys may be missing, have old values, or exist although they were deleted."
+                )
+            if others := len(corrupt_rows.keys() - {DIGEST_KEY}) - len(replayed.lost):
                 yield (
                     f"Shard {shard}: {others} other rows are corrupt and were left out. "
                     "They may have held transactions, expiry data or keys."

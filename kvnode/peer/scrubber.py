@@ -46,7 +46,7 @@ NO_REPLICA_ADVICE = (
 
 @dataclass(eq=False, kw_only=True)
 class Scrubber(Subsystem):
-    """Verifies the store's checksums in the background, and repairs corrupt shards from their leaders."""
+    """Verifies the stored rows in the background, and repairs corrupt shards from their leaders."""
 
     me: NodeName
     bytes_per_s: int

@@ -246,7 +246,8 @@ def _open_data_dir(path: str, stack: ExitStack) -> SurvivingDataDir:
     losses += guess_sides(store, recovered.identity.shards, path)
     skipped = store.skip_corrupt_rows()
     for shard in range(recovered.identity.shards):
-        deque(store.scan(shard, b"", None), maxlen=0)
+        with store.snapshot(shard) as rows:
+            deque(rows, maxlen=0)
     return SurvivingDataDir(recovered.identity, recovered.cluster_map, recovered, store, skipped, losses)
 
 

@@ -7,6 +7,7 @@ local rows, the store does not interpret keys or values.
 Invariants:
 - A commit is atomic, even across a power failure, and is durable when `commit` returns (see `write_back`).
 - A corrupt row is never returned and never hides another row (see `checksums`).
+- A missing, extra or stale row is found by the next whole scrub, and fails a snapshot (see `digests`).
 - Readers never wait for a commit. They see the last completed one, or the one that is being synced.
 - No read transaction outlives the next commit, unless a scan or snapshot still uses it. LMDB cannot reuse
   pages that an old reader may need.
@@ -22,10 +23,10 @@ import errno
 import os
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -34,6 +35,7 @@ import lmdb
 from kvcommon import portable
 from kvnode.errors import RESTORE_ADVICE, Corrupt
 from kvnode.storage import checksums, sides
+from kvnode.storage.digests import Changes, ScrubPass, Sums, digest_key, has_digest
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.io_budget import IoBudget
 from kvnode.storage.long_keys import LINK_SIZE_BYTES, LOCAL_FLAG, end_of, path_of
@@ -44,6 +46,8 @@ from kvnode.storage.store_reader import StoreReader, is_empty, local_root, seek,
 from kvnode.storage.write_back import DATA_NAME, NO_SPACE, Start, WriteBack, undo_interrupted_commit
 from kvnode.types import LOCAL_PREFIX, META_KEY, Extent, Shard, Span, Tree
 
+LMDB_MAJOR_VERSION = 0
+"""Selects LMDB 0.9, whose format `write_back` and `page_cache` rely on. The package also has LMDB 1.0."""
 CHUNK_ROWS = 64
 """The number of rows written per batch, which takes up to half a millisecond."""
 YIELD_S = 0.0002
@@ -102,6 +106,7 @@ class Store(Protocol):
         """Verify about `size_bytes` of rows after the position `after`, and record the corrupt shards.
 
         Return the next position and the bytes checked. The position is empty at the start and end of a pass.
+        Missing, extra and stale rows are found at the end of a pass. Only one pass can be in progress.
         """
 
     def get(self, shard: Shard, key: bytes) -> bytes | None:
@@ -145,7 +150,10 @@ class Store(Protocol):
         """
 
     def stage(self, shard: Shard, rows: Iterable[Row]) -> None:
-        """Add inactive rows to a shard in one atomic, synced transaction. Raises the errors of `commit`."""
+        """Add inactive rows to a shard in one atomic, synced transaction. Raises the errors of `commit`.
+
+        A key must not be staged twice.
+        """
 
     def switch(
         self, shard: Shard, keeps_local: bool, local_copy: Callable[[], Iterable[Row]] = tuple
@@ -153,8 +161,8 @@ class Store(Protocol):
         """Exchange a shard's active and inactive rows in one atomic, synced transaction.
 
         Local rows are deleted unless `keeps_local` is set. If the shard is known to be corrupt, the same
-        transaction deletes its corrupt local rows and restores the missing ones from `local_copy()`, because
-        they may exist on no other disk (invariant 11). Raises the same errors as `commit`.
+        transaction deletes its corrupt local rows and restores missing or stale ones from `local_copy()`,
+        because they may exist on no other disk (invariant 11). Raises the same errors as `commit`.
         """
 
     def sweep(self, shard: Shard, size_bytes: int, pace: Pace) -> bool:
@@ -169,7 +177,10 @@ class Store(Protocol):
         """The shards that are known to have inactive rows. Only `sweep` proves that a shard has none."""
 
     def snapshot(self, shard: Shard) -> AbstractContextManager[Iterable[Row]]:
-        """Return a context manager with the shard's rows in order, as of the moment it is entered."""
+        """Return a context manager with the shard's rows in order, as of the moment it is entered.
+
+        If a replicated row is missing, extra or stale, the iteration raises `CorruptRow` after the last row.
+        """
 
     @property
     def size_bytes(self) -> int:
@@ -231,6 +242,9 @@ class LmdbStore:
         self._failed: str | None = None
         self._io_errors: Counter[_Job] = Counter()
         self._copy: StoreCopy | None = None
+        self._scrub_pass = ScrubPass()
+        self._changes = Changes(b"")
+        """The changes of the current transaction."""
         self._prefixes: set[bytes] = set()
         """The first two bytes of all LMDB keys, even of those that have become zeros, and possibly more.
 
@@ -242,6 +256,7 @@ class LmdbStore:
         # causes an error and not a SIGBUS.
         self._open = partial(
             lmdb.open,
+            lib_version=LMDB_MAJOR_VERSION,
             map_size=map_size_bytes,
             readahead=False,
             writemap=False,
@@ -262,7 +277,7 @@ class LmdbStore:
             )
         except (lmdb.CorruptedError, lmdb.InvalidError, lmdb.VersionMismatchError) as error:
             raise Corrupt(
-                f"the store in {self._directory} is corrupt: {error}. "
+                f"the store in {self._directory} is corrupt, or is not a file of LMDB 0.9: {error}. "
                 "The other replicas continue without this node. Check the disk; " + RESTORE_ADVICE,
                 file=self._directory,
             ) from error
@@ -390,11 +405,23 @@ class LmdbStore:
                     if root in unchecked:
                         unchecked.remove(root)
                         self._restore_order(cursor, root, is_local)
+                        self._take_digest(cursor, root)
                     if len(root) + len(key) >= LINK_SIZE_BYTES:
                         deleted_rows += self._change_long(txn, cursor, root, key, value)
                     else:
                         deleted_rows += self._change(cursor, root + key, value)
+                for root in sorted({side, local} - unchecked):
+                    self._put_digest(cursor, root)
         self._deleted_rows += deleted_rows
+
+    def _take_digest(self, cursor: Any, root: bytes) -> None:
+        """Move a digest into `_changes`. In front of its row, ascending keys would fill only half pages."""
+        if has_digest(root):
+            self._change(cursor, digest_key(root), None)
+
+    def _put_digest(self, cursor: Any, root: bytes) -> None:
+        if has_digest(root):
+            self._change(cursor, digest_key(root), self._changes.all.digest(root))
 
     def _restore_order(self, cursor: Any, root: bytes, is_local: bool) -> None:
         """Keep corrupt keys from misdirecting the writes to a root in a way that a repair would not undo.
@@ -427,13 +454,17 @@ class LmdbStore:
             old = cursor.pop(key)
         else:
             row = self._stored(key, value)
+            self._changes.add(*row)
             if cursor.put(*row, overwrite=False):
                 return 0
             old = cursor.get(key)  # `Cursor.replace` would hold the GIL while it reads the disk.
             cursor.put(*row)
-        if old is not None and not checksums.is_key_intact(key, old):
+        if old is None:
+            return 0
+        self._changes.add(key, old, -1)
+        if not checksums.is_key_intact(key, old):
             self._reader.record_corruption(sides.mark_after(cursor, key), sides.MARKER)
-        return int(value is None and old is not None)
+        return int(value is None)
 
     def _change_long(
         self, txn: lmdb.Transaction, cursor: Any, root: bytes, key: bytes, value: bytes | None
@@ -445,14 +476,15 @@ class LmdbStore:
                 self._copy.on_change(link)
         if value is not None:
             for link, _ in links:
-                # Overwriting a link would copy its page for nothing.
-                txn.put(*self._stored(link, b""), overwrite=False)
+                row = self._stored(link, b"")
+                if txn.put(*row, overwrite=False):  # Overwriting a link would copy its page for nothing.
+                    self._changes.add(*row)
             return self._change(cursor, last, value)
         deleted_rows = self._change(cursor, last, None)
         for link, child in reversed(links):
             if not is_empty(cursor, child):
                 break
-            deleted_rows += txn.delete(link)
+            deleted_rows += self._change(cursor, link, None)
         return deleted_rows
 
     def stage(self, shard: Shard, rows: Iterable[Row]) -> None:
@@ -462,10 +494,15 @@ class LmdbStore:
                 sides.write_record(cursor, 0, [], self._page_bytes)
             for prefix in sides.prefixes_of(root):
                 sides.reorder_corrupt_keys(cursor, end_of(prefix), self._page_bytes)
+            self._take_digest(cursor, root)
             with sides.page_break_after(txn, root, self._page_bytes):
                 pending = self._stored_rows(root, rows)
-                while chunk := list(islice(pending, CHUNK_ROWS)):
-                    cursor.putmulti(chunk)
+                while chunk := dict(islice(pending, CHUNK_ROWS)):
+                    for key, stored in chunk.items():
+                        if len(key) < LINK_SIZE_BYTES or txn.get(key) is None:
+                            self._changes.add(key, stored)
+                    cursor.putmulti(chunk.items())
+            self._put_digest(cursor, root)
 
     def switch(
         self, shard: Shard, keeps_local: bool, local_copy: Callable[[], Iterable[Row]] = tuple
@@ -479,9 +516,7 @@ class LmdbStore:
             if not keeps_local:
                 sides.delete_rows(cursor, local_root(shard), sys.maxsize, self._page_bytes, iter)
             elif shard in self.corrupt_shards:
-                sides.delete_corrupt_rows(cursor, local_root(shard))
-                for key, stored in self._stored_rows(local_root(shard), local_copy()):
-                    cursor.put(key, stored, overwrite=False)  # Rewriting intact rows would need free pages.
+                self._repair_local_rows(cursor, local_root(shard), local_copy())
             sides.write_record(cursor, self._sides_version + 1, flagged, self._page_bytes)
         # The size of the old rows is unknown. They inherit that of the staged rows, as far as it is possible.
         inactive_bytes[shard] = min(inactive_bytes[shard], active_bytes)
@@ -491,6 +526,18 @@ class LmdbStore:
         self._flagged = flagged
         self._reader.set_flagged(flagged)
         self.corrupt_shards.pop(shard, None)
+
+    def _repair_local_rows(self, cursor: Any, root: bytes, rows: Iterable[Row]) -> None:
+        sides.delete_corrupt_rows(cursor, root)
+        for key, stored in self._stored_rows(root, rows):
+            if cursor.get(key) != stored:  # Rewriting intact rows would need free pages.
+                cursor.put(key, stored)
+        sums = Sums()
+        for prefix in sides.prefixes_of(root):
+            for key, stored in _intact_rows(cursor, prefix):
+                if key != digest_key(root):
+                    sums.add(key, stored)
+        self._change(cursor, digest_key(root), sums.digest(root))
 
     def sweep(self, shard: Shard, size_bytes: int, pace: Pace) -> bool:
         root = sides.other_side(self._reader.root(shard))
@@ -523,6 +570,7 @@ class LmdbStore:
         try:
             with self._transaction((kind, shard)) as (txn, cursor):
                 for root in roots:
+                    self._scrub_pass.exclude(root)
                     self._replace_zeroed_rows(cursor, sides.edges_of(root))
                 yield txn, cursor
         except OutOfSpace:
@@ -552,22 +600,35 @@ class LmdbStore:
                 os.truncate(path, committed_bytes)
 
     def scrub(self, after: bytes, size_bytes: int) -> tuple[bytes, int]:
+        if not after:
+            self._scrub_pass = ScrubPass()
+        is_whole_pass = after == self._scrub_pass.position
+        scrub_pass = self._scrub_pass if is_whole_pass else ScrubPass()
         checked = 0
+        previous = b""
         try:
             with self._env.begin() as txn, txn.cursor() as cursor:
                 if seek(cursor, after + b"\0", False):
                     for key, value in cursor.iternext():
                         checked += len(key) + len(value)
-                        if not checksums.is_intact(key, value):
+                        is_intact = checksums.is_intact(key, value)
+                        if not is_intact or key <= previous:
                             self._reader.record_corruption(
                                 key, value, after or min(self._prefixes, default=b"")
                             )
                         elif key > after:
                             after = key
+                            scrub_pass.on_row(key, value)
                             if checked >= size_bytes and _can_resume_after(txn, (key, value)):
                                 return after, checked
+                        if is_intact:
+                            previous = key
         except lmdb.Error as error:
             raise self._reader.read_error(error) from error
+        if is_whole_pass:
+            for root in scrub_pass.damaged_roots():
+                self._reader.record_mismatch(root)
+        self._scrub_pass = ScrubPass()
         return b"", checked
 
     def _stored(self, key: bytes, value: bytes) -> Row:
@@ -577,14 +638,31 @@ class LmdbStore:
     @contextmanager
     def snapshot(self, shard: Shard) -> Iterator[Iterable[Row]]:
         txn, root = self._reader.begin_snapshot(shard)
-        rows = self._reader.rows(txn, shard, root, b"", None, False)
+        sums = Sums()
+        rows = self._reader.rows(txn, shard, root, b"", None, False, sums)
+        comparison = self._compare_with_digest(txn, root, sums)
         try:
-            yield rows
+            yield chain(rows, comparison)
         finally:
             # The reader slot is freed only when the last reference to the transaction is gone, not on abort.
             # A traceback may keep the iterator alive, so close it to drop its reference.
             rows.close()
+            comparison.close()
             txn.abort()
+
+    def _compare_with_digest(self, txn: Any, root: bytes, sums: Sums) -> Generator[Row, None, None]:
+        """Yield no rows, but raise `CorruptRow` if the rows in `sums` are not those that were written."""
+        try:
+            # A corrupt key of another shard could misdirect a plain lookup.
+            for key, stored in _intact_rows(txn.cursor(), digest_key(root)):
+                sums.add(key, stored)
+        except lmdb.Error as error:
+            raise self._reader.read_error(error) from error
+        finally:
+            del txn  # A traceback must not keep the reader slot.
+        if sums.digest(root):
+            self._reader.on_mismatch(root)
+        yield from ()
 
     @property
     def size_bytes(self) -> int:
@@ -693,9 +771,11 @@ class LmdbStore:
         """Open a write transaction that commits and syncs on exit, or aborts on an exception."""
         if self._failed is not None:
             raise DiskFailed(self._failed)
+        self._changes = Changes(self._scrub_pass.position)
         try:
             with self._committing() as txn, txn.cursor() as cursor:
                 yield txn, cursor
+            self._scrub_pass.on_commit(self._changes)
             for job in jobs:
                 del self._io_errors[job]
         except lmdb.Error as error:
@@ -715,7 +795,6 @@ class LmdbStore:
     @contextmanager
     def _committing(self) -> Iterator[lmdb.Transaction]:
         """Commit and sync on exit. After `OutOfSpace` or an error of LMDB, nothing has changed."""
-        # The `with` statement of lmdb 1.7.5 fails if the transaction was committed within its block.
         txn = self._env.begin(write=True)
         try:
             start = Start(os.path.join(self._directory, DATA_NAME))
@@ -770,6 +849,15 @@ def successor(prefix: bytes) -> bytes | None:
     """Return the smallest key after all keys that start with `prefix`, or None if there is none."""
     stripped = prefix.rstrip(b"\xff")
     return stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else None
+
+
+def _intact_rows(cursor: Any, prefix: bytes) -> Iterator[Row]:
+    """Yield the intact LMDB rows whose keys start with `prefix`."""
+    for key, stored in cursor.iternext() if seek(cursor, prefix, False) else ():
+        if key >= prefix and checksums.is_intact(key, stored):
+            if not key.startswith(prefix):
+                return
+            yield key, stored
 
 
 def _can_resume_after(txn: lmdb.Transaction, row: Row) -> bool:

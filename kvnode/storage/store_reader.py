@@ -13,6 +13,7 @@ import lmdb
 
 from kvnode.errors import Corrupt, CorruptRow
 from kvnode.storage import checksums
+from kvnode.storage.digests import DIGEST_KEY, Sums
 from kvnode.storage.disk import DiskFailed
 from kvnode.storage.long_keys import (
     CHILD_FLAG,
@@ -91,13 +92,23 @@ class StoreReader:
         return iter(self.rows(shared.txn, shard, shared.roots.of(shard), start, end, reverse))
 
     def rows(
-        self, txn: Any, shard: Shard, root: bytes, start: bytes, end: bytes | None, reverse: bool
+        self,
+        txn: Any,
+        shard: Shard,
+        root: bytes,
+        start: bytes,
+        end: bytes | None,
+        reverse: bool,
+        sums: Sums | None = None,
     ) -> Rows:
-        """Iterate over [start, end) of the side `root` and its local rows, within the transaction `txn`."""
+        """Iterate over [start, end) of the side `root` and its local rows, within the transaction `txn`.
+
+        The LMDB rows that are read are added to `sums`.
+        """
         if not _has_local_keys(start, end):
-            return Rows(self, txn, root, b"", root + start, _limit(root, end), reverse)
+            return Rows(self, txn, root, b"", root + start, _limit(root, end), reverse, sums)
         parts = [
-            Rows(self, txn, node, b"", node + first, _limit(node, limit), reverse)
+            Rows(self, txn, node, b"", node + first, _limit(node, limit), reverse, sums)
             for node, first, limit in _split_at_local_keys(shard, root, start, end)
         ]
         if reverse:
@@ -247,6 +258,28 @@ class StoreReader:
             )
         return shard
 
+    def record_mismatch(self, root: bytes) -> Shard:
+        """Record that the rows of a root do not match its digest, unless it is inactive. Return its shard."""
+        number = int.from_bytes(root, "big")
+        shard = shard_of(number)
+        if not self._is_inactive(number):
+            self.corrupt_shards.setdefault(shard, f"a row in {self._directory} is missing, extra or stale")
+        return shard
+
+    def on_mismatch(self, root: bytes) -> None:
+        """Record a mismatch and raise `CorruptRow`.
+
+        If corrupt rows are skipped, report `DIGEST_KEY` instead, unless such a row explains the mismatch.
+        """
+        shard = self.record_mismatch(root)
+        if self.skipped is None:
+            raise CorruptRow(
+                f"shard {shard}: a stored row is missing, extra or stale on this node; "
+                "other replicas may be intact",
+                shard=shard,
+            )
+        self.skipped.setdefault(shard, {DIGEST_KEY: None})
+
     def _is_inactive(self, root: int) -> bool:
         """Return True if the root is the inactive side of a shard that is known to have inactive rows."""
         shard = shard_of(root)
@@ -317,6 +350,7 @@ class Rows:
         first: bytes,
         limit: bytes,
         reverse: bool,
+        sums: Sums | None,
     ) -> None:
         self._reader = reader
         self._txn = txn
@@ -326,6 +360,7 @@ class Rows:
         self._first_in_child = first[LINK_SIZE_BYTES:]
         self._limit = limit
         self._reverse = reverse
+        self._sums = sums
         self._items: Iterator[Row] | None = None
         self._child: Rows | None = None
         self.following: Rows | None = None
@@ -349,6 +384,8 @@ class Rows:
             for key, stored in items:
                 is_below = key < self._first
                 is_inside = not is_below and key < self._limit
+                if self._sums is not None and is_inside and key.startswith(self._node):
+                    self._sums.add(key, stored)
                 if is_inside and len(key) < LINK_SIZE_BYTES and checksums.is_intact(key, stored):
                     return self._path + key[len(self._node) :], stored[: -checksums.SIZE_BYTES]
                 if not checksums.is_key_intact(key, stored):
@@ -377,7 +414,7 @@ class Rows:
         first = node + self._first_in_child if link == self._first else node
         limit = node + self._limit[LINK_SIZE_BYTES:] if self._limit.startswith(link) else end_of(node)
         path = self._path + link[len(self._node) :]
-        return Rows(self._reader, self._txn, node, path, first, limit, self._reverse)
+        return Rows(self._reader, self._txn, node, path, first, limit, self._reverse, self._sums)
 
     def _open(self) -> Iterator[Row]:
         cursor = self._txn.cursor()

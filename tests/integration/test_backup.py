@@ -11,6 +11,7 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import grpc
+import lmdb
 import pytest
 
 from kvapi.v1 import kv_pb2
@@ -223,6 +224,18 @@ def flip_bit(cluster: Playground, name: str) -> None:
     data = store.read_bytes()
     assert b"precious" in data
     store.write_bytes(data.replace(b"precious", b"prdcious"))
+
+
+async def test_salvage_reports_a_missing_row(tmp_path: Path) -> None:
+    with create_cluster(tmp_path, 1, 1, None) as old:
+        async with harness.connect(old, 30) as kv:
+            await kv.put_many({"kept": "v", "lost": "v"})
+        old.stop("n1")
+    left = old.node("n1").data_path
+    assert b"rows differ" not in kvnode("salvage", left, "--yes", old.cluster_id).stderr
+    with lmdb.open(str(left / "store")) as env, env.begin(write=True) as txn:
+        assert txn.delete(b"\0\0dlost")
+    assert b"rows differ" in kvnode("salvage", left, "--yes", old.cluster_id).stderr
 
 
 async def test_corrupt_value_is_repaired_or_reported_by_salvage_but_never_served(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ import random
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from itertools import islice
+from itertools import chain, islice
 
 from kvnode.errors import CorruptRow
 from kvnode.storage.disk import DiskFailed, OutOfSpace
@@ -51,6 +51,7 @@ class MemoryStore:
         self.refused_commits = 0
         """The transactions that did not fit."""
         self.corrupt_shards: dict[Shard, str] = {}
+        self._shards_with_lost_rows: set[Shard] = set()
         self._rng = rng or random.Random(0)
         self._shards: dict[Shard, _Rows] = {}
         """The active rows of each shard, and its inactive rows under the complement of its number."""
@@ -143,6 +144,7 @@ class MemoryStore:
         self._install_side(shard, {shard: _Rows(kept | self._values(~shard)), ~shard: _Rows(old)})
         self._inactive_bytes[shard] = min(self._inactive_bytes[shard], active_bytes)
         self.corrupt_shards.pop(shard, None)
+        self._shards_with_lost_rows.discard(shard)
 
     def sweep(self, shard: Shard, size_bytes: int, pace: Pace) -> bool:
         left = dict(self._values(~shard))
@@ -171,7 +173,7 @@ class MemoryStore:
     def scrub(self, after: bytes, size_bytes: int) -> tuple[bytes, int]:
         for shard in (side for side in self._shards if side >= 0):
             with suppress(CorruptRow):
-                list(self.scan(shard, b"", None))
+                list(self._verified_rows(shard))
         return b"", self._size_bytes
 
     def intact_local_rows(self, shard: Shard) -> dict[bytes, bytes]:
@@ -186,6 +188,15 @@ class MemoryStore:
         """Corrupt a row, so that it fails its checksum until it is written again."""
         self._shards[shard].values[key] = _CorruptValue(self._shards[shard].values[key])
 
+    def lose(self, shard: Shard, key: bytes) -> None:
+        """Remove a row, so that the shard does not match its digest until it is replaced."""
+        self.commit({shard: [(key, None)]})
+        self._shards_with_lost_rows.add(shard)
+
+    def _verified_rows(self, shard: Shard) -> Iterator[tuple[bytes, bytes]]:
+        digests = [_CorruptValue()] if shard in self._shards_with_lost_rows else []
+        return chain(self.scan(shard, b"", None), (self._checked(shard, b"digest", row) for row in digests))
+
     def _checked(self, shard: Shard, key: bytes, value: bytes) -> tuple[bytes, bytes]:
         if self._uncached and self._uncached.pop((shard, key), None) is not None:
             self.uncached_reads.append(key)
@@ -196,7 +207,7 @@ class MemoryStore:
 
     @contextmanager
     def snapshot(self, shard: Shard) -> Iterator[Iterable[tuple[bytes, bytes]]]:
-        yield self.scan(shard, b"", None)
+        yield self._verified_rows(shard)
 
     @property
     def size_bytes(self) -> int:

@@ -49,6 +49,18 @@ async def test_scrub_finds_corruption_in_a_row_that_is_never_read(
 
 
 @on_simulated_cluster()
+async def test_leader_that_has_lost_a_row_does_not_spread_the_loss_by_a_snapshot(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The leader notices the loss only after the last row, and n3 then repairs both other replicas."""
+    await corrupt_row(cluster, kv, "n2")
+    cluster.nodes["n1"].store.lose(0, b"da")
+    cluster.nodes["n2"].store.scrub(b"", 1)
+    await cluster.until(lambda: cluster.node("n1").peers.scrubber.corrupt_shards, within=2)
+    await await_repair(cluster, b"1", "n1", "n2")
+
+
+@on_simulated_cluster()
 async def test_read_of_a_corrupt_row_is_served_by_another_replica(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
