@@ -83,6 +83,7 @@ from kvnode.runtime.pacer import BACKUP_SHARE, FLUSH_SHARE, SNAPSHOT_SHARE, Pace
 from kvnode.runtime.prefetch import Prefetcher
 from kvnode.runtime.shard_gc import ShardGc
 from kvnode.runtime.space import Space
+from kvnode.runtime.standing import StandingRecorder
 from kvnode.runtime.sweeper import Sweeper
 from kvnode.runtime.tombstone_retention import TombstoneRetention
 from kvnode.runtime.wal_replay import PEERS_RECORD, Identity, Recovered, replay
@@ -338,6 +339,7 @@ def build_peers(
         storage.status.state,
         liveness.tick,
         core.identity.marks,
+        _build_standing(core, driver, recovered),
         on_space_report=storage.space.on_report,
         on_response=lambda peer, response: membership().controller.on_heartbeat_response(peer, response),
         precise_clock=env.precise_clock or driver.time,
@@ -409,6 +411,17 @@ def build_peers(
             snapshots=snapshots,
             transfer=transfer,
         ),
+    )
+
+
+def _build_standing(core: Core, driver: Driver, recovered: Recovered) -> StandingRecorder:
+    return StandingRecorder(
+        driver=driver,
+        wal=core.wal,
+        log_worker=core.env.log_worker,
+        generation=core.first_map.history,
+        incarnation=core.me.incarnation,
+        accepted=recovered.standing.accepted,
     )
 
 

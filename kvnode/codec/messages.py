@@ -196,7 +196,16 @@ class Message(protobuf.Message):
 class ShardHeartbeat(protobuf.Message):
     """The message `kvapi.v1.ShardHeartbeat`."""
 
-    __slots__ = ("commit", "match", "needed_after", "quorum_age_ms", "shard", "term", "without_lease")
+    __slots__ = (
+        "acknowledged_term",
+        "commit",
+        "match",
+        "needed_after",
+        "quorum_age_ms",
+        "shard",
+        "term",
+        "without_lease",
+    )
 
     def __init__(
         self,
@@ -208,6 +217,7 @@ class ShardHeartbeat(protobuf.Message):
         quorum_age_ms: int = 0,
         without_lease: bool = False,
         needed_after: int = 0,
+        acknowledged_term: int = 0,
     ) -> None:
         self.shard = shard
         self.term = term
@@ -216,6 +226,7 @@ class ShardHeartbeat(protobuf.Message):
         self.quorum_age_ms = quorum_age_ms
         self.without_lease = without_lease
         self.needed_after = needed_after
+        self.acknowledged_term = acknowledged_term
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -233,6 +244,8 @@ class ShardHeartbeat(protobuf.Message):
             protobuf.write_boolean(out, 6, self.without_lease)
         if self.needed_after:
             protobuf.write_uint64(out, 7, self.needed_after)
+        if self.acknowledged_term:
+            protobuf.write_uint64(out, 8, self.acknowledged_term)
         return out.getvalue()
 
     @staticmethod
@@ -264,6 +277,8 @@ class ShardHeartbeat(protobuf.Message):
                 decoded.without_lease = reader.boolean()
             elif tag == 56:
                 decoded.needed_after = reader.uint64()
+            elif tag == 64:
+                decoded.acknowledged_term = reader.uint64()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -274,6 +289,7 @@ class HeartbeatRequest(protobuf.Message):
     """The message `kvapi.v1.HeartbeatRequest`."""
 
     __slots__ = (
+        "accepted_incarnation",
         "address",
         "avoids_leading",
         "broken_links",
@@ -308,6 +324,7 @@ class HeartbeatRequest(protobuf.Message):
         failing_peers: list[str] | None = None,
         broken_links: int = 0,
         recently_broken_links: int = 0,
+        accepted_incarnation: int = 0,
     ) -> None:
         self.message = message
         self.round = round
@@ -322,6 +339,7 @@ class HeartbeatRequest(protobuf.Message):
         self.failing_peers: list[str] = [] if failing_peers is None else failing_peers
         self.broken_links = broken_links
         self.recently_broken_links = recently_broken_links
+        self.accepted_incarnation = accepted_incarnation
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -350,6 +368,8 @@ class HeartbeatRequest(protobuf.Message):
             protobuf.write_uint32(out, 16, self.broken_links)
         if self.recently_broken_links:
             protobuf.write_uint32(out, 17, self.recently_broken_links)
+        if self.accepted_incarnation:
+            protobuf.write_uint64(out, 18, self.accepted_incarnation)
         return out.getvalue()
 
     @staticmethod
@@ -394,6 +414,8 @@ class HeartbeatRequest(protobuf.Message):
                 decoded.broken_links = reader.uint32()
             elif tag == 136:
                 decoded.recently_broken_links = reader.uint32()
+            elif tag == 144:
+                decoded.accepted_incarnation = reader.uint64()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -458,6 +480,7 @@ class HeartbeatResponse(protobuf.Message):
     """The message `kvapi.v1.HeartbeatResponse`."""
 
     __slots__ = (
+        "accepted_incarnation",
         "acks",
         "address",
         "callable_instead",
@@ -492,6 +515,7 @@ class HeartbeatResponse(protobuf.Message):
         reached_peers: list[str] | None = None,
         link_broken: bool = False,
         link_recently_broken: bool = False,
+        accepted_incarnation: int = 0,
         map: members_pb2.ClusterMap | None = None,
     ) -> None:
         self.message = message
@@ -506,6 +530,7 @@ class HeartbeatResponse(protobuf.Message):
         self.reached_peers: list[str] = [] if reached_peers is None else reached_peers
         self.link_broken = link_broken
         self.link_recently_broken = link_recently_broken
+        self.accepted_incarnation = accepted_incarnation
         self.map = map
 
     def encode(self) -> bytes:
@@ -533,6 +558,8 @@ class HeartbeatResponse(protobuf.Message):
             protobuf.write_boolean(out, 15, self.link_broken)
         if self.link_recently_broken:
             protobuf.write_boolean(out, 16, self.link_recently_broken)
+        if self.accepted_incarnation:
+            protobuf.write_uint64(out, 18, self.accepted_incarnation)
         if self.map is not None:
             protobuf.write_blob(out, 30, self.map.SerializeToString())
         return out.getvalue()
@@ -578,6 +605,8 @@ class HeartbeatResponse(protobuf.Message):
                 decoded.link_broken = reader.boolean()
             elif tag == 128:
                 decoded.link_recently_broken = reader.boolean()
+            elif tag == 144:
+                decoded.accepted_incarnation = reader.uint64()
             elif tag == 242 and decoded.map is None:
                 decoded.map = members_pb2.ClusterMap.FromString(reader.blob())
             else:

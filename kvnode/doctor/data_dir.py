@@ -15,7 +15,7 @@ from kvnode.doctor.finding import Finding, format_size, ok, problem_from_error, 
 from kvnode.doctor.membership import check_can_join, check_member_addresses, check_seed_addresses, members_of
 from kvnode.doctor.probe import ProbeResult
 from kvnode.doctor.target import Target, lock_holder
-from kvnode.errors import KvnodeError, UnknownFormat
+from kvnode.errors import KvnodeError, StaleDataDir, UnknownFormat
 from kvnode.runtime.wal_replay import Recovered, replay
 from kvnode.shard.row_layout import META
 from kvnode.shard.state_machine import StateMachine
@@ -126,6 +126,10 @@ def _check_identity(target: Target, recovered: Recovered) -> Finding:
         return skipped(IDENTITY, "the part of the WAL that was read contains no node identity")
     try:
         identity.expect(config.cluster.id, config.node.name, config.cluster.shards, target.path)
+        if recovered.cluster_map is not None:
+            recovered.standing.check(recovered.cluster_map.history)
+    except StaleDataDir as error:
+        return problem_from_error(IDENTITY, error.message)
     except KvnodeError as error:
         return problem_from_error(IDENTITY, error.message, ": ")
     cluster = f"cluster {identity.cluster_id}"

@@ -31,6 +31,7 @@ def load_cluster_map(
     Raises:
         NoCluster: There is neither a stored map nor an `initial_map`.
         WrongCluster: The directory does not match the configuration.
+        StaleDataDir: An earlier start has shown that the directory is a stale copy.
         UnusableDirectory: The directory belongs to another node, or contains an unfinished restore.
     """
     stored = recovered.identity
@@ -39,6 +40,7 @@ def load_cluster_map(
         wal.write([NodeRecord(IDENTITY_RECORD, stored.encode())])
     stored.expect(config.cluster.id, config.node.name, config.cluster.shards, str(config.node.data_dir))
     if recovered.cluster_map is not None:
+        recovered.standing.check(recovered.cluster_map.history)
         data_format.upgrade_to(disk, data_format.VERSION)  # The digest may be lost, or may not have fit.
         return recovered.cluster_map
     if stored.node:

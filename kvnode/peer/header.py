@@ -176,16 +176,18 @@ class PeerHeaders:
             self._diagnose_mismatch(message, self.uids.get(sender))
         # A node introduces a new incarnation with the boot ids in its heartbeats.
         boot_ids = _NO_BOOT_IDS
+        accepted = 0
         if isinstance(message, (HeartbeatRequest, HeartbeatResponse)):
             boot_ids = message.lives
+            accepted = message.accepted_incarnation
         if (
             boot_ids
             and message.address
-            and self.incarnations.is_new(header.from_uid, header.from_incarnation, boot_ids)
+            and self.incarnations.is_new(header.from_uid, header.from_incarnation, boot_ids, accepted)
         ):
             self._check_start(sender, boot_ids[-1], message.address)
         try:
-            self.incarnations.check(sender, header.from_uid, header.from_incarnation, boot_ids)
+            self.incarnations.check(sender, header.from_uid, header.from_incarnation, boot_ids, accepted)
         except Unavailable:
             # If the sender's cluster map lacks this node, no heartbeat will ever introduce its incarnation.
             if type(message) is not members_pb2.JoinResponse:

@@ -24,15 +24,17 @@ import structlog
 
 from kvapi.v1 import failure_detection_pb2, message_pb2
 from kvnode.codec.messages import HeartbeatRequest, HeartbeatResponse, ShardAck
-from kvnode.errors import NotAMember, StaleDataDir
+from kvnode.errors import NotAMember, StaleDataDir, Unavailable
 from kvnode.peer.header import PeerHeaders, header_of
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.failure_detection import FailureDetector
-from kvnode.protocol.raft import leader
+from kvnode.protocol.raft import follower, leader
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.protocol.raft.core import Raft
 from kvnode.protocol.raft.quorum import majority
 from kvnode.runtime.driver import Driver
+from kvnode.runtime.incarnations import stale_copy_error
+from kvnode.runtime.standing import StandingRecorder
 from kvnode.runtime.timeouts import wait_for_event
 from kvnode.shard.replica import Replica
 from kvnode.types import NodeName, Seconds, Shard
@@ -109,6 +111,7 @@ class Heartbeats:
         own_state: Callable[[], message_pb2.NodeState],
         on_liveness_change: Callable[[], None],
         boot_ids: Sequence[int],
+        standing: StandingRecorder,
         on_space_report: Callable[[NodeName, failure_detection_pb2.SpaceReport], None],
         on_response: Callable[[NodeName, HeartbeatResponse], None],
         precise_clock: Callable[[], Seconds],
@@ -128,6 +131,7 @@ class Heartbeats:
         self._loop = driver.loop
         self._precise_clock = precise_clock
         self._boot_ids = boot_ids
+        self._standing = standing
         self._introduced: dict[NodeName, None] = {}
         """The peers that have accepted this incarnation, and have not rejected a heartbeat since."""
         self._ever_introduced: dict[NodeName, None] = {}
@@ -365,6 +369,7 @@ class Heartbeats:
         request.progress = self._progress()
         request.state = self._own_state()
         self._detector.reachability.fill_request(peer, request, self._driver.time())
+        request.accepted_incarnation = self._standing.accepted
         if peer not in self._introduced:
             request.lives.extend(self._boot_ids)
 
@@ -418,7 +423,7 @@ class Heartbeats:
         incarnation = header_of(response).from_incarnation
         self._detector.reachability.on_response(peer, incarnation, response, schedule.sent_at)
         self._introduced[peer] = None
-        self._ever_introduced[peer] = None
+        self._on_accepted_by(peer)
         if not self._leaving or schedule.sent_state == message_pb2.NODE_STATE_INACTIVE:
             self._mark_announced(peer)
         for table in (self._rejections, self._logged_rejections, self._disconnected, self._seen_alive):
@@ -426,6 +431,10 @@ class Heartbeats:
         if response.progress is not None:
             state: Any = response.state
             self._detector.on_heard(peer, now, incarnation, state, response.progress)
+
+    def _on_accepted_by(self, peer: NodeName) -> None:
+        self._ever_introduced[peer] = None
+        self._standing.on_accepted()
 
     def _on_rejected(self, peer: NodeName, error: Exception) -> None:
         """Record that a heartbeat was rejected by either side, and log the error if it persists.
@@ -435,7 +444,7 @@ class Heartbeats:
         """
         self._introduced.pop(peer, None)
         if isinstance(error, StaleDataDir) and error.metadata.get("node") == self._headers.me:
-            raise error
+            self._standing.on_stale(error)
         reason = str(error)
         now = self._loop.time()
         if peer not in self._rejections or self._rejections[peer][0] != reason:
@@ -449,10 +458,12 @@ class Heartbeats:
 
     def on_heartbeat(self, request: HeartbeatRequest) -> HeartbeatResponse:
         """Pass a peer's heartbeat to the local followers of its shards, and return their responses."""
+        self._check_not_stale(request)
         now = self._driver.time()
         header = header_of(request)
         sender: NodeName = header.from_node
         response = HeartbeatResponse(round=request.round, stamp=self._stamp(now))
+        response.accepted_incarnation = self._standing.accepted
         if request.progress is not None:
             self._on_full_heartbeat(request, request.progress, response, now)
         if sender not in self._introduced:
@@ -461,7 +472,7 @@ class Heartbeats:
             # A peer echoes only a response that it has accepted. Without this rule, a node could never vote
             # for a peer that it cannot call.
             if request.echo == self._introduction_stamps.get(sender):
-                self._ever_introduced[sender] = None
+                self._on_accepted_by(sender)
             self._introduction_stamps[sender] = response.stamp
         if 0 < header.map_epoch < self._headers.map_epoch:
             response.map = self._headers.map
@@ -480,6 +491,19 @@ class Heartbeats:
                 if has_news or request.progress is not None:
                     self._driver.wake(lead.shard)
         return response
+
+    def _check_not_stale(self, request: HeartbeatRequest) -> None:
+        """Stop the node if the heartbeat proves a loss of entries. Raise `Unavailable` from then on."""
+        for lead in request.leads:
+            replica = self._replicas.get(lead.shard)
+            if replica is not None and follower.has_lost_entry(replica.raft, lead):
+                loss = (
+                    f"lacks entry {min(lead.commit, lead.match)} of shard {lead.shard}, although the node "
+                    f"has acknowledged it to {header_of(request).from_node}"
+                )
+                self._standing.on_stale(stale_copy_error(self._headers.me, loss))
+        if self._standing.is_stale:
+            raise Unavailable(f"{self._headers.me} is stopping, because its data directory is stale")
 
     def _on_full_heartbeat(
         self,

@@ -300,7 +300,9 @@ class Snapshots:
         finally:
             incoming.handlers -= 1
             incoming.active_at = self.driver.loop.time()
-        return replication_pb2.InstallSnapshotResponse(success=True)
+        # The floor of a replica that was removed meanwhile may not cover the snapshot. If the shard returned,
+        # an acknowledgement would make the directory look stale (invariant 22).
+        return replication_pb2.InstallSnapshotResponse(success=self.replicas.get(request.shard) is replica)
 
     async def _receive(
         self, incoming: IncomingSnapshot, request: replication_pb2.InstallSnapshotRequest

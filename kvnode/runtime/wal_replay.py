@@ -24,7 +24,7 @@ from kvnode.errors import RESTORE_ADVICE, Corrupt, WrongCluster
 from kvnode.protocol.eventual.write import Write, decode_write
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.protocol.raft.log import RaftLog
-from kvnode.runtime.incarnations import Incarnation, decode_incarnations
+from kvnode.runtime.incarnations import Incarnation, Standing, decode_incarnations, decode_standing
 from kvnode.shard.row_validation import readable
 from kvnode.storage.records import (
     NODE_KINDS_KEPT,
@@ -43,12 +43,14 @@ PEERS_RECORD = 3
 ALIVE_RECORD = 4
 MAP_RECORD = 5
 FORMER_RECORD = 6
+STANDING_RECORD = 8
 """The kinds of node records of which only the latest counts.
 
 - PEERS: the latest known incarnation of each peer (`runtime.incarnations`).
 - ALIVE: a time at which the node was running, in Unix milliseconds.
 - MAP: the cluster map.
 - FORMER: the last log position of each replica that was removed from this node.
+- STANDING: whether peers have accepted this directory or proved it stale (`runtime.standing`).
 
 Kind 7 is `FLUSHED_RECORD`, which the WAL writes itself.
 """
@@ -168,6 +170,7 @@ class Recovered:
     """The state of a node that was replayed from the WAL."""
 
     identity: Identity | None = None
+    standing: Standing = field(default_factory=Standing)
     clock_bound: Hlc = 0
     incarnations: dict[str, Incarnation] = field(default_factory=dict)
     """The latest known incarnation of each peer, by the id of its data directory."""
@@ -218,6 +221,8 @@ def _on_node_record(recovered: Recovered, record: NodeRecord) -> None:
         recovered.clock_bound = int(record.data)
     elif record.kind == PEERS_RECORD:
         recovered.incarnations = decode_incarnations(record.data)
+    elif record.kind == STANDING_RECORD:
+        recovered.standing = decode_standing(record.data)
     elif record.kind == MAP_RECORD:
         recovered.cluster_map = members_pb2.ClusterMap.FromString(record.data)
     elif record.kind == FORMER_RECORD:

@@ -440,6 +440,7 @@ class Replica:
             quorum_age_ms=max(0, int(quorum_age * 1000) + 1) if known else QUORUM_AGE_UNKNOWN,
             without_lease=not raft.settings.leader_lease,
             needed_after=raft.needed_after,
+            acknowledged_term=leader.term_at(raft, progress.heartbeat_commit),
         )
 
     def on_heartbeat(

@@ -35,6 +35,18 @@ class Directory(NamedTuple):
     """The node's incarnation when the copy was taken."""
 
 
+def copy_directory(sim: SimNode) -> Directory:
+    """Return a copy of a running node's data directory, like a snapshot of its volume."""
+    assert sim.node is not None
+    identity = sim.node.core.identity
+    shards = (*range(sim.world.config.cluster.shards), NODE_ROWS)
+    rows: dict[Shard, list[tuple[bytes, bytes | None]]] = {
+        s: list(sim.store.scan(s, b"", None)) for s in shards
+    }
+    durable = sim.durable.copied(sim.store)
+    return Directory(sim.disk.copied(), rows, durable, identity.uid, identity.incarnation)
+
+
 class Directories:
     """Injects the data directory faults of one run."""
 
@@ -81,15 +93,8 @@ class Directories:
         """Kill the node, copy its data directory, and restart it on the original."""
         if self._copy_of is not None or sim.lost or sim.node is None or len(self.world.nodes) < COPIED_FROM:
             return
-        identity = sim.node.core.identity
-        shards = (*range(self.world.config.cluster.shards), NODE_ROWS)
+        self._copy_of = sim, copy_directory(sim)
         sim.kill("its data directory is copied")
-        rows: dict[Shard, list[tuple[bytes, bytes | None]]] = {
-            s: list(sim.store.scan(s, b"", None)) for s in shards
-        }
-        durable = sim.durable.copied(sim.store)
-        copy = Directory(sim.disk.copied(), rows, durable, identity.uid, identity.incarnation)
-        self._copy_of = sim, copy
         self._later(sim, 0.01, 1.0)
         if self._rng.random() < 0.5:
             self.world.loop.create_task(self.bring_copy_back(self._is_running), name=f"copy of {sim.name}")

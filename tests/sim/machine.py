@@ -240,6 +240,8 @@ class SimNode:
             elif isinstance(error, Corrupt) and self.damage:
                 world.counts["corruption detected"] += 1
                 self.lost = True
+            elif isinstance(error, StaleDataDir) and self.is_copy:
+                self.damage = "a stale data directory"
             elif not isinstance(error, (PowerCut, DiskFailed)):
                 world.violate("a node starts", f"{self.name}: {error!r}")
             world.note(self.name, f"start failed: {error!r}")

@@ -56,7 +56,7 @@ class SpaceReport(_message.Message):
     def __init__(self, used_bytes: _Optional[int] = ..., is_full: bool = ..., is_stuck: bool = ..., eventual_room_bytes: _Optional[int] = ..., allowance_bytes: _Optional[int] = ..., headroom_bytes: _Optional[int] = ..., archive_bytes_max: _Optional[int] = ...) -> None: ...
 
 class ShardHeartbeat(_message.Message):
-    __slots__ = ("shard", "term", "commit", "match", "quorum_age_ms", "without_lease", "needed_after")
+    __slots__ = ("shard", "term", "commit", "match", "quorum_age_ms", "without_lease", "needed_after", "acknowledged_term")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
@@ -64,6 +64,7 @@ class ShardHeartbeat(_message.Message):
     QUORUM_AGE_MS_FIELD_NUMBER: _ClassVar[int]
     WITHOUT_LEASE_FIELD_NUMBER: _ClassVar[int]
     NEEDED_AFTER_FIELD_NUMBER: _ClassVar[int]
+    ACKNOWLEDGED_TERM_FIELD_NUMBER: _ClassVar[int]
     shard: int
     term: int
     commit: int
@@ -71,10 +72,11 @@ class ShardHeartbeat(_message.Message):
     quorum_age_ms: int
     without_lease: bool
     needed_after: int
-    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., commit: _Optional[int] = ..., match: _Optional[int] = ..., quorum_age_ms: _Optional[int] = ..., without_lease: bool = ..., needed_after: _Optional[int] = ...) -> None: ...
+    acknowledged_term: int
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., commit: _Optional[int] = ..., match: _Optional[int] = ..., quorum_age_ms: _Optional[int] = ..., without_lease: bool = ..., needed_after: _Optional[int] = ..., acknowledged_term: _Optional[int] = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
-    __slots__ = ("message", "round", "leads", "echo", "progress", "state", "lives", "address", "called_address", "avoids_leading", "failing_peers", "broken_links", "recently_broken_links")
+    __slots__ = ("message", "round", "leads", "echo", "progress", "state", "lives", "address", "called_address", "avoids_leading", "failing_peers", "broken_links", "recently_broken_links", "accepted_incarnation")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LEADS_FIELD_NUMBER: _ClassVar[int]
@@ -88,6 +90,7 @@ class HeartbeatRequest(_message.Message):
     FAILING_PEERS_FIELD_NUMBER: _ClassVar[int]
     BROKEN_LINKS_FIELD_NUMBER: _ClassVar[int]
     RECENTLY_BROKEN_LINKS_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTED_INCARNATION_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     round: int
     leads: _containers.RepeatedCompositeFieldContainer[ShardHeartbeat]
@@ -101,7 +104,8 @@ class HeartbeatRequest(_message.Message):
     failing_peers: _containers.RepeatedScalarFieldContainer[str]
     broken_links: int
     recently_broken_links: int
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., round: _Optional[int] = ..., leads: _Optional[_Iterable[_Union[ShardHeartbeat, _Mapping]]] = ..., echo: _Optional[int] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., lives: _Optional[_Iterable[int]] = ..., address: _Optional[str] = ..., called_address: _Optional[str] = ..., avoids_leading: bool = ..., failing_peers: _Optional[_Iterable[str]] = ..., broken_links: _Optional[int] = ..., recently_broken_links: _Optional[int] = ...) -> None: ...
+    accepted_incarnation: int
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., round: _Optional[int] = ..., leads: _Optional[_Iterable[_Union[ShardHeartbeat, _Mapping]]] = ..., echo: _Optional[int] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., lives: _Optional[_Iterable[int]] = ..., address: _Optional[str] = ..., called_address: _Optional[str] = ..., avoids_leading: bool = ..., failing_peers: _Optional[_Iterable[str]] = ..., broken_links: _Optional[int] = ..., recently_broken_links: _Optional[int] = ..., accepted_incarnation: _Optional[int] = ...) -> None: ...
 
 class ShardAck(_message.Message):
     __slots__ = ("shard", "term", "accepted", "has_lost_log")
@@ -116,7 +120,7 @@ class ShardAck(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., accepted: bool = ..., has_lost_log: bool = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
-    __slots__ = ("message", "round", "acks", "stamp", "progress", "state", "lives", "address", "callable_instead", "reached_peers", "link_broken", "link_recently_broken", "map")
+    __slots__ = ("message", "round", "acks", "stamp", "progress", "state", "lives", "address", "callable_instead", "reached_peers", "link_broken", "link_recently_broken", "accepted_incarnation", "map")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     ACKS_FIELD_NUMBER: _ClassVar[int]
@@ -129,6 +133,7 @@ class HeartbeatResponse(_message.Message):
     REACHED_PEERS_FIELD_NUMBER: _ClassVar[int]
     LINK_BROKEN_FIELD_NUMBER: _ClassVar[int]
     LINK_RECENTLY_BROKEN_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTED_INCARNATION_FIELD_NUMBER: _ClassVar[int]
     MAP_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     round: int
@@ -142,8 +147,9 @@ class HeartbeatResponse(_message.Message):
     reached_peers: _containers.RepeatedScalarFieldContainer[str]
     link_broken: bool
     link_recently_broken: bool
+    accepted_incarnation: int
     map: _members_pb2.ClusterMap
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., round: _Optional[int] = ..., acks: _Optional[_Iterable[_Union[ShardAck, _Mapping]]] = ..., stamp: _Optional[int] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., lives: _Optional[_Iterable[int]] = ..., address: _Optional[str] = ..., callable_instead: _Optional[_Iterable[str]] = ..., reached_peers: _Optional[_Iterable[str]] = ..., link_broken: bool = ..., link_recently_broken: bool = ..., map: _Optional[_Union[_members_pb2.ClusterMap, _Mapping]] = ...) -> None: ...
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., round: _Optional[int] = ..., acks: _Optional[_Iterable[_Union[ShardAck, _Mapping]]] = ..., stamp: _Optional[int] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., lives: _Optional[_Iterable[int]] = ..., address: _Optional[str] = ..., callable_instead: _Optional[_Iterable[str]] = ..., reached_peers: _Optional[_Iterable[str]] = ..., link_broken: bool = ..., link_recently_broken: bool = ..., accepted_incarnation: _Optional[int] = ..., map: _Optional[_Union[_members_pb2.ClusterMap, _Mapping]] = ...) -> None: ...
 
 class ProbeRequest(_message.Message):
     __slots__ = ("message", "target")

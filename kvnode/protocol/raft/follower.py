@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvnode.codec.messages import ShardAppend, ShardAppendResult
+from kvnode.codec.messages import ShardAppend, ShardAppendResult, ShardHeartbeat
 from kvnode.protocol.raft.messages import OutgoingResponse
 from kvnode.types import Entry, Index, NodeName, Seconds
 
@@ -62,6 +62,20 @@ def on_commit(r: Raft, index: Index) -> None:
     """Advance the commit index. The log must be known to match the leader's up to `index`."""
     if index > r.commit:
         r.commit = min(index, r.log.last_index)
+
+
+def has_lost_entry(r: Raft, lead: ShardHeartbeat) -> bool:
+    """Return True if the heartbeat proves that this node has lost an entry that it had acknowledged.
+
+    Only a committed entry counts. No leader truncates it and every snapshot keeps or covers it, so the proof
+    holds however late the heartbeat is. Code that discards such an entry on purpose must first raise
+    `Raft.floor` durably, as the removal of a replica does (invariant 22).
+    """
+    index = min(lead.commit, lead.match)
+    term = lead.acknowledged_term
+    if index <= r.commit or (term, index) <= r.floor:
+        return False
+    return index > r.log.last_index or (term != 0 and r.log.term(index) != term)
 
 
 def campaign_early(r: Raft, failed: NodeName, earliest: Seconds) -> None:

@@ -406,6 +406,11 @@ def has_committed_in_term(r: Raft) -> bool:
     return r.commit >= r.term_start_index
 
 
+def term_at(r: Raft, index: Index) -> Term:
+    """Return the term of the leader's entry, or 0 if it is from an earlier term and has been compacted."""
+    return r.term if index >= r.term_start_index else r.log.term(index) or 0
+
+
 def on_read(r: Raft, token: Waiter[Index], now: Seconds) -> None:
     """Start a strong read.
 

@@ -246,7 +246,7 @@ MUTANTS = (
         (
             Change(
                 "kvnode.runtime.incarnations",
-                "incarnation <= known.incarnation or (boot_ids and known.boot_id not in boot_ids)",
+                "not self.is_new(uid, incarnation, boot_ids, accepted)",
                 "False",
             ),
         ),

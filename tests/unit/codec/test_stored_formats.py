@@ -98,10 +98,11 @@ def test_integers_of_every_width_encode_correctly_on_disk() -> None:
 
 def test_node_records_have_their_frozen_kinds_and_contents() -> None:
     """Replay skips a record of an unknown kind, so the node would start without its contents."""
-    stored = {2: b"123", 3: b'{"uid": [4, 5]}', 4: b"678", 6: b'{"1": [2, 9]}', 17: b"node", 18: b"leader"}
+    stored = {2: b"123", 3: b'{"uid": [4, 5, 3]}', 4: b"678", 6: b'{"1": [2, 9]}', 17: b"node", 18: b"leader"}
     recovered = wal_replay.replay(records.NodeRecord(kind, data) for kind, data in stored.items())
     assert (recovered.clock_bound, recovered.alive_ms) == (123, 678)
-    assert recovered.incarnations == {"uid": (4, 5)}
+    assert recovered.incarnations == {"uid": (4, 5, 3)}
+    assert wal_replay.replay([records.NodeRecord(8, b'[3, "why", 7]')]).standing == (3, "why", 7)
     assert recovered.floors == {1: (2, 9)}
     assert wal_replay.replay([records.NodeRecord(7, b"12")]).flushed_before_segment == 12
     assert recovered.ring_records[wal_replay.NODE_EVENT_RECORD] == [b"node"]

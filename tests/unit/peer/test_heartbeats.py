@@ -76,6 +76,10 @@ class Peers(PostsByCall):
         )
         headers: Any = SimpleNamespace(incarnation=1, me="n1")
         transport: Any = self
+        self.stale: list[StaleDataDir] = []
+        standing: Any = SimpleNamespace(
+            accepted=0, is_stale=False, on_accepted=lambda: None, on_stale=self.stale.append
+        )
         self.heartbeats = Heartbeats(
             driver,
             {},
@@ -89,6 +93,7 @@ class Peers(PostsByCall):
             lambda: self.state,
             self._on_news,
             BOOT_IDS,
+            standing,
             on_space_report=lambda peer, report: None,
             on_response=lambda peer, response: None,
             precise_clock=loop.time,
@@ -291,8 +296,8 @@ async def test_node_stops_when_a_peer_reports_its_data_directory_as_stale() -> N
     """The node may have forgotten votes and acknowledgements. A report about another node is ignored."""
     peers = Peers()
     peers.heartbeats._on_rejected("n2", StaleDataDir("n3 has run since", node="n3"))
-    with pytest.raises(StaleDataDir):
-        peers.heartbeats._on_rejected("n2", StaleDataDir("n1 has run since", node="n1"))
+    peers.heartbeats._on_rejected("n2", StaleDataDir("n1 has run since", node="n1"))
+    assert [error.message for error in peers.stale] == ["n1 has run since"]
 
 
 @pytest.mark.interpreted

@@ -9,7 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.errors import Corrupt, StaleDataDir, Unavailable
-from kvnode.runtime.incarnations import BOOT_IDS_MAX, Incarnation, IncarnationTracker, decode_incarnations
+from kvnode.runtime.incarnations import (
+    BOOT_IDS_MAX,
+    Incarnation,
+    IncarnationTracker,
+    Standing,
+    decode_incarnations,
+    decode_standing,
+)
 
 UID = "n3-disk1"
 BOOT_IDS = itertools.count(1)
@@ -18,13 +25,14 @@ BOOT_IDS = itertools.count(1)
 class Directory:
     """A model of the incarnation number and boot ids that a data directory stores."""
 
-    def __init__(self, incarnation: int = 0, boot_ids: tuple[int, ...] = ()) -> None:
+    def __init__(self, incarnation: int = 0, boot_ids: tuple[int, ...] = (), accepted: int = 0) -> None:
+        self.accepted = accepted
         self.incarnation = incarnation
         self.boot_ids = boot_ids
 
     def copied(self) -> Directory:
         """Return a copy, as `cp -a` would make."""
-        return Directory(self.incarnation, self.boot_ids)
+        return Directory(self.incarnation, self.boot_ids, self.accepted)
 
     def started(self) -> Directory:
         """Start a new incarnation and return this directory."""
@@ -34,11 +42,11 @@ class Directory:
 
     def send_heartbeat(self, peer: IncarnationTracker) -> None:
         """Send a heartbeat, which carries the boot ids."""
-        peer.check("n3", UID, self.incarnation, self.boot_ids)
+        peer.check("n3", UID, self.incarnation, self.boot_ids, self.accepted)
 
     def send_message(self, peer: IncarnationTracker) -> None:
         """Send a message without boot ids."""
-        peer.check("n3", UID, self.incarnation, ())
+        peer.check("n3", UID, self.incarnation, (), 0)
 
 
 def peer() -> IncarnationTracker:
@@ -59,7 +67,7 @@ def test_unknown_incarnation_must_send_its_boot_ids_first() -> None:
     assert [decode_incarnations(data) for data in saved] == [{UID: Incarnation(1, directory.boot_ids[-1])}]
 
 
-@given(st.integers(1, BOOT_IDS_MAX - 1))
+@given(st.integers(1, 3 * BOOT_IDS_MAX))
 def test_restart_is_accepted_even_if_the_peer_missed_some_incarnations(starts: int) -> None:
     """Delayed messages from the earlier incarnation are rejected afterwards."""
     tracker = peer()
@@ -76,15 +84,29 @@ def test_restart_is_accepted_even_if_the_peer_missed_some_incarnations(starts: i
         before.send_message(tracker)
 
 
-def test_node_is_considered_stale_if_the_peer_missed_too_many_incarnations() -> None:
-    """The list of boot ids is bounded and no longer contains the one that the peer knows."""
+@pytest.mark.parametrize("starts", range(BOOT_IDS_MAX - 1, BOOT_IDS_MAX + 3))
+def test_failed_starts_neither_hide_a_copy_nor_ban_the_original(starts: int) -> None:
     tracker = peer()
     directory = Directory().started()
+    copy = directory.copied()
+    delayed = directory.started().copied()
     directory.send_heartbeat(tracker)
-    for _ in range(BOOT_IDS_MAX):
+    directory.accepted = directory.incarnation
+    directory.send_heartbeat(tracker)
+    delayed.send_heartbeat(tracker)
+    for _ in range(starts):
         directory.started()
+        copy.started()
     with pytest.raises(StaleDataDir):
-        directory.send_heartbeat(tracker)
+        copy.send_heartbeat(tracker)
+    directory.send_heartbeat(tracker)
+
+
+def test_stale_directory_is_usable_in_a_forced_new_cluster() -> None:
+    standing = decode_standing(Standing(3, "n3 is stale", stale_generation=7).encode())
+    with pytest.raises(StaleDataDir, match="n3 is stale"):
+        standing.check(7)
+    standing.check(8)
 
 
 @given(st.integers(1, 5), st.integers(1, 10))

@@ -45,6 +45,7 @@ async def test_no_table_of_a_node_keeps_an_entry_for_a_removed_member(
     for number in range(16):
         await kv.put(f"key/{number}", "y", consistency="eventual", acks=3)
     await remove(cluster, "n4")
+    await cluster.sleep(1)  # Some tables are pruned at the next tick.
     kept = {where for sim in cluster.live() for where in keys_naming("n4", sim.node)}
     assert kept == {"Cluster.members"}, "only the configuration may still list the removed member"
 
