@@ -10,7 +10,7 @@ import pytest
 from tests.support.source_files import ROOT, parse, place, python_files
 
 FILES = [
-    *python_files("tests/integration", "tests/nemesis", "tests/packaging"),
+    *python_files("tests/integration", "tests/nemesis", "tests/packaging", "tests/power"),
     ROOT / "tests/support/cluster.py",
 ]
 
