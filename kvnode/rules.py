@@ -24,7 +24,7 @@ SEEN_NODES_MAX: Final = 16
 WRITE_GAPS_MAX: Final = 8
 """The gaps for one node's missing eventual writes that a version records. The oldest ones are merged."""
 EXPIRED_VALUE_SIZE_BYTES_MAX: Final = 32 * 1024
-"""The largest value that the tombstone of a key with such gaps keeps. A version's order has at most 64 KiB."""
+"""The largest value that the tombstone of a key with gaps keeps. A version's order has at most 64 KiB."""
 ARCHIVED_KEY_SIZE_BYTES_MAX: Final = 64
 """An archived tombstone stores a digest in place of the rest of a longer key."""
 SEQUENCE_NUMBER_REACHABLE_MAX: Final = (1 << 56) - 1

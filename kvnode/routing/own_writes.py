@@ -1,7 +1,8 @@
 """Keeps a strong request from overtaking its client's eventual writes of the keys that it depends on.
 
-A strong write supersedes every eventual put that reaches the log after it without having seen it. An increment
-or a change of the TTL that ran first would therefore discard the value that it should build on (invariant 11).
+A strong write supersedes every eventual put that reaches the log after it without having seen it. An
+increment or a change of the TTL that ran first would therefore discard the value that it should build on
+(invariant 11).
 """
 
 from __future__ import annotations

@@ -116,7 +116,10 @@ class Disk(Protocol):
         """Make file creations, renames and removals durable."""
 
     def rename(self, name: str, new_name: str) -> None:
-        """Rename a file atomically, replacing `new_name`. This is durable after `sync_directory`."""
+        """Rename a file atomically, replacing `new_name`. This is durable after `sync_directory`.
+
+        Raises `OutOfSpace` without changing anything. A full XFS may have no room for the new name.
+        """
 
     def remove(self, name: str) -> None:
         """Remove the file if it exists. This is durable after `sync_directory`."""
@@ -286,7 +289,10 @@ class RealDisk:
         try:
             os.rename(name, new_name, src_dir_fd=self._directory_fd, dst_dir_fd=self._directory_fd)
         except OSError as error:
-            raise self._fail(f"cannot rename {self._path_of(name)} to {new_name}", error) from error
+            message = f"cannot rename {self._path_of(name)} to {new_name}"
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                raise OutOfSpace(f"{message}: {error.strerror}") from error
+            raise self._fail(message, error) from error
         if (fd := self._fds.pop(name, None)) is not None:
             self._fds[new_name] = fd
 

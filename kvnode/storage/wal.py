@@ -422,12 +422,20 @@ class Wal:
         self._spare_size_bytes = max(self._spare_size_bytes, needed_bytes)
         segment = _Segment(self.active_segment + 1, self._spare_size_bytes)
         parts[0] = _SEGMENT.pack(self.format_version, 0, 0, segment.number, segment.size_bytes)
+        chain = (self._sequence, self._chain_crc)
         self._append(SPARE_NAME, segment, parts, kept_bytes, frame.SEGMENT)
         header_bytes = segment.used_bytes
         if batch:
             parts = []
             self._append(SPARE_NAME, segment, parts, records.encode_into(parts, batch), frame.BATCH)
-        self._disk.rename(SPARE_NAME, segment.name)
+        try:
+            self._disk.rename(SPARE_NAME, segment.name)
+        except OutOfSpace:
+            # The frames never became a part of the WAL, and the next spare must read as zeros.
+            self._sequence, self._chain_crc = chain
+            self._disk.remove(SPARE_NAME)
+            self._spare_size_bytes = 0
+            raise
         self._disk.sync_directory()
         if self._active:
             self._disk.close(self._active.name)
@@ -506,7 +514,10 @@ class Wal:
                 break
             # Retained segments have no gaps, and `trim_retained` deletes any excess one file at a time.
             if self._retained or (segment.size_bytes <= self.retention_bytes and self._is_needed(segment)):
-                self._disk.rename(segment.name, retained_name(number))
+                try:
+                    self._disk.rename(segment.name, retained_name(number))
+                except OutOfSpace:  # Readers expect that a full disk deletes retained segments.
+                    self._disk.remove(segment.name)
                 self._retained.append(segment)
             else:
                 self._disk.remove(segment.name)

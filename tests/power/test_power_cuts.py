@@ -9,9 +9,6 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-import re
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -54,17 +51,6 @@ async def wal_turnover(rack: Rack, name: str) -> None:
             return bool(0 < 2 * status.log_size_bytes < rack.load.acknowledged_bytes - before)
 
         await harness.until_async(has_turned_over, what=f"the truncation of {name}'s WAL")
-
-
-@contextmanager
-def known_failure_of_renames(rack: Rack) -> Iterator[None]:
-    """Expect one known bug: a full XFS may refuse to rename a WAL segment, and the node then stops."""
-    try:
-        yield
-    except (AssertionError, PlaygroundError):
-        if re.search(r"cannot rename \S+ to \S+ No space left", rack.cluster.log_tail("n1")):
-            pytest.xfail("the node stops if a full file system refuses a rename")
-        raise
 
 
 # Each of these functions cuts the power, and leaves the nodes stopped.
@@ -163,7 +149,7 @@ async def test_cut_of_three_nodes_loses_nothing(tmp_path: Path) -> None:
 @smoke_on_ext4
 async def test_cut_on_a_full_disk_loses_nothing(tmp_path: Path, file_system: str) -> None:
     """The node also starts while the disk is still full, and accepts writes when there is space again."""
-    with powered_rack(tmp_path, file_system) as rack, known_failure_of_renames(rack):
+    with powered_rack(tmp_path, file_system) as rack:
         await rack.recover()
         for number in range(ROUNDS):
             async with rack.writing_until_cut():

@@ -1,7 +1,7 @@
 """Computes what an eventual write makes of a key's value and TTL, however late the write arrives.
 
-A write that builds on the key names the TTL that its origin saw, and says how much of it was left. The log can
-therefore separate the windows of a counter as the origin did (docs/protocols/eventual.md, "Expiry").
+A write that builds on the key names the TTL that its origin saw, and says how much of it was left. The log
+can therefore separate the windows of a counter as the origin did (docs/protocols/eventual.md, "Expiry").
 
 Invariant: time that has passed outside the log shortens only a TTL that the write's origin has seen or set
 (invariant 19).

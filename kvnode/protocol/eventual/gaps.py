@@ -1,9 +1,9 @@
 """Lets a write take effect before the writes that build on it, although it reaches the log after them.
 
-A client may put a counter at one node and increment it at another, and neither node may wait for the other. If
-the increment arrives first, the key records a gap with the combined effect of all writes after it. The put then
-fills the gap, and that effect is applied again. This is a bounded form of the rollback and replay of Terry et
-al., "Managing Update Conflicts in Bayou", 1995, section 5.
+A client may put a counter at one node and increment it at another, and neither node may wait for the other.
+If the increment arrives first, the key records a gap with the combined effect of all writes after it. The put
+then fills the gap, and that effect is applied again. This is a bounded form of the rollback and replay of
+Terry et al., "Managing Update Conflicts in Bayou", 1995, section 5.
 
 Invariant: a gap has the effect of every write that has arrived and follows the writes that the gap awaits.
 """

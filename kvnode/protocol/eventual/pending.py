@@ -41,7 +41,7 @@ class _Extension:
     def __init__(self) -> None:
         self.since: Seconds = 0.0
         self.last: Write | None = None
-        """The last of those increments, which was stored at `since`. None once its TTL is known to have ended."""
+        """The last of those increments, which was stored at `since`. None once its TTL has ended."""
 
 
 class _PendingWrite:
@@ -324,7 +324,7 @@ class PendingWrites:
         return write
 
     def last_deciding_ttl(self, key: bytes, now: Seconds) -> tuple[Write, int] | None:
-        """Return the key's last pending write with `Write.decides_ttl`, and its certain age in milliseconds."""
+        """Return the key's last pending write with `decides_ttl`, and its certain age in milliseconds."""
         for held in reversed(self._by_key.get(key, {}).keys()):
             if held.write.decides_ttl:
                 return held.write, held.write.waited_ms + certain_ms(now - held.since, self._drift_max)
