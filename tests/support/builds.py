@@ -10,7 +10,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 RELEASE_0_1 = "cca3f52c11b1268742ab4fb03164a7282e16abf0"
-PREVIOUS = "0381c500ab4141ec5fe233b58d4fc6765e82145c"
+PREVIOUS = "8ebbea614896ecf7d55ef3ec245bfd0941391718"
 """The earliest commit that supports this build's oldest cluster version. See tests/frozen/README.md."""
 
 
