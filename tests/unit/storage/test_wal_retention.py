@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import random
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -11,7 +13,7 @@ from kvnode.config.settings import Storage
 from kvnode.errors import Corrupt
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK, ShardRecovery
 from kvnode.storage.capacity import capacity_of, retention_bytes
-from kvnode.storage.disk import RETAINED_PREFIX, Disk, DiskUsage, RealDisk
+from kvnode.storage.disk import RETAINED_PREFIX, Disk, DiskUsage, OutOfSpace, RealDisk
 from kvnode.storage.records import EntryRecord
 from kvnode.storage.wal import Wal
 from kvnode.storage.wal_index import read_block, retained_name
@@ -195,3 +197,18 @@ def test_index_serves_exactly_the_replayed_log(seed: int) -> None:
         assert span.last <= known[committed].index
         assert span.previous_term == known[before].term
         assert read_block(disk, span.block, [span]) == [known[before + 1 : span.last + 1 - known[0].index]]
+
+
+def test_rename_that_a_full_xfs_refuses_leaves_the_wal_usable(tmp_path: Path) -> None:
+    disk = RealDisk(tmp_path)
+    log = opened(disk)
+    entries = [EntryRecord(0, index, 1, 1, b"v" * 5 * KIB) for index in (1, 2, 3)]
+    log.write(entries[:1])
+    log.write(entries[1:2])
+    with patch("os.rename", side_effect=OSError(errno.ENOSPC, "No space left on device")):
+        with pytest.raises(OutOfSpace):
+            log.write(entries[2:])
+        assert log.truncate({0: 1}, EVERYTHING) == 1
+    log.write(entries[2:])
+    assert list(Wal(disk, SEGMENT_SIZE_BYTES).recover()) == entries[1:]
+    disk.close_all()

@@ -101,22 +101,25 @@ async def test_new_leader_reports_what_a_down_follower_has_missed(
 
 
 @on_simulated_cluster(shards=8)
-async def test_shards_share_the_reads_of_the_wal(
+async def test_shards_that_ask_together_share_the_reads_of_the_wal(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await leave_n3_behind(cluster, kv, 60)
     disk = cluster.nodes["n1"].disk
     read = disk.read
-    sizes: list[int] = []
+    blocks: list[tuple[str, int]] = []
 
     def read_and_count(name: str, offset: int, size_bytes: int) -> bytes:
-        data = read(name, offset, size_bytes)
-        sizes.append(len(data))
-        return data
+        blocks.append((name, offset))
+        return read(name, offset, size_bytes)
 
     monkeypatch.setattr(disk, "read", read_and_count)
+    node = cluster.node("n1")
+    for shard in node.replicas:
+        node.storage.catch_up.want_window(shard, "n3")
+    await asyncio.sleep(1)
+    assert 0 < len(blocks) == len(set(blocks)) < len(node.replicas)
     assert await snapshots_to_catch_up(cluster) == 0
-    assert sum(sizes) < 3 * 60 * len(VALUE)
 
 
 @on_simulated_cluster()
