@@ -174,6 +174,9 @@ class Health:
 
         A read measures the latency, so it also tries unmeasured nodes, and occasionally a random one.
         """
+        if is_write and preferred is not None and preferred != avoid and self.is_usable(preferred, now):
+            if self.of(preferred).distance_s <= NEAR_FOR_WRITES_S and preferred in nodes:
+                return preferred
         usable = [node for node in nodes if node != avoid and self.is_usable(node, now)]
         if len(usable) < 2:
             return usable[0] if usable else None

@@ -8,7 +8,6 @@ Invariants:
 from __future__ import annotations
 
 import base64
-from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -20,9 +19,10 @@ from kvclient.errors import SessionInvalid
 
 SEEN_NODES_MAX: Final = 16
 """The number of origins that a server accepts in `PutRequest.seen`."""
+_PRUNED_FROM: Final = 64
+"""The number of a node's remembered keys at which the client first looks for sequenced ones."""
 _STRONG: Final[int] = kv_pb2.CONSISTENCY_STRONG
 _SESSION: Final[int] = kv_pb2.CONSISTENCY_SESSION
-_WRITES: Final = (kv_pb2.PutRequest, kv_pb2.DeleteRequest, kv_pb2.IncrementRequest)
 _parse: Final = kv_pb2.SessionToken.FromString
 
 Positions = dict[int, kv_pb2.SessionPosition]
@@ -133,31 +133,61 @@ class SessionToken:
         self.positions[new.shard] = merged
 
 
+class _NodeSeen:
+    """The eventual writes that a client has seen of one node in one shard."""
+
+    def __init__(self, message: kv_pb2.OriginPosition) -> None:
+        self.message = message
+        """The latest write, as a part of `_ShardSeen.message`."""
+        self.incarnation = 0
+        self.sequence = 0
+        self.own: dict[bytes, tuple[int, int]] = {}
+        """The incarnation and sequence number of the client's last write of each key that may be pending."""
+        self._prune_at = _PRUNED_FROM
+
+    def add(self, incarnation: int, sequence: int) -> None:
+        if incarnation > self.incarnation:
+            self.sequence = 0
+            self.message.incarnation = self.incarnation = incarnation
+        if incarnation == self.incarnation and sequence > self.sequence:
+            self.message.sequence = self.sequence = sequence
+
+    def on_written(self, key: bytes, sequence: int, served: kv_pb2.Served) -> None:
+        """Add a write of the client, and occasionally forget those that the node has seen in the log."""
+        incarnation: int = served.incarnation
+        self.add(incarnation, sequence)
+        if key not in self.own or self.own[key] < (incarnation, sequence):
+            self.own[key] = (incarnation, sequence)
+        if len(self.own) >= self._prune_at and served.sequenced:
+            settled = (incarnation, served.sequenced)
+            self.own = {each: write for each, write in self.own.items() if write > settled}
+            self._prune_at = _PRUNED_FROM + 2 * len(self.own)
+
+
 class _ShardSeen:
-    def __init__(self, generation: int) -> None:
+    def __init__(self, shard: int, generation: int) -> None:
         self.generation = generation
         self.suffix = kv_pb2.SessionPosition(generation=generation).SerializeToString()
         """The usual end of the tokens of this generation."""
+        self.message = kv_pb2.SessionPosition(shard=shard, generation=generation)
+        """The field `seen` of the next write. It is updated in place."""
         self.revision = 0
-        self.hlc = 0
-        self.latest: dict[str, tuple[int, int]] = {}
-        """The incarnation and sequence number of each node's latest write, the most recently seen last."""
+        self.nodes: dict[str, _NodeSeen] = {}
+        """The node that was seen first is dropped first. A shard has fewer replicas than the limit."""
         self.token = b""
-        """The token that was added last. Concurrent responses often repeat it."""
-        self.encoded = b""
-        """The fields above as a `SessionPosition`, or empty if they have changed since."""
-        self.own: dict[str, OrderedDict[bytes, tuple[int, int]]] = {}
-        """For each node, the client's last write of each key that may still be pending, the oldest first."""
+        """The token that was parsed last. Concurrent responses often repeat it."""
 
-    def on_written(self, key: bytes, node: str, write: tuple[int, int], sequenced: int) -> None:
-        """Add an eventual write, and forget those that its node has seen in the log."""
-        own = self.own.get(node)
-        if own is None:
-            own = self.own[node] = OrderedDict()
-        own[key] = max(own.pop(key, write), write)
-        settled = (write[0], sequenced)
-        while sequenced and own and own[next(iter(own))] <= settled:
-            own.popitem(last=False)
+    def add_revision(self, revision: int) -> None:
+        if revision > self.revision:
+            self.message.revision = self.revision = revision
+
+    def node(self, name: str) -> _NodeSeen:
+        known = self.nodes.get(name)
+        if known is None:
+            if len(self.nodes) >= SEEN_NODES_MAX:
+                self.message.origins.remove(self.nodes.pop(next(iter(self.nodes))).message)
+            known = self.nodes[name] = _NodeSeen(self.message.origins.add(node=name))
+        return known
 
 
 def _keys_of(request: kv_pb2.TxnRequest) -> list[bytes]:
@@ -190,14 +220,24 @@ class ClientSeen:
         seen = self._shards.get(shard)
         if seen is not None and seen.token == token:
             return
-        if seen is not None and served.consistency == _STRONG and token.endswith(seen.suffix):
-            # A strong operation sees no pending write, so its token need not be parsed.
-            revision: int = served.revision
-            if revision > seen.revision:
-                with self._mutex:
-                    seen.encoded = b""
-                    seen.revision = max(seen.revision, revision)
-            return
+        is_strong: bool = served.consistency == _STRONG
+        sequence: int = 0 if is_strong else served.sequence
+        # Only the token of a read that may see pending writes says more than the other fields do.
+        if seen is None or not ((is_strong or sequence) and token.endswith(seen.suffix)):
+            self._add_token(served, request)
+            seen = self._shards.get(shard)
+            if seen is None or not sequence:
+                return
+        revision: int = served.revision
+        if sequence or revision > seen.revision:
+            with self._mutex:
+                seen.add_revision(revision)
+                if sequence:
+                    self.has_pending = True
+                    seen.node(served.node).on_written(request.key, sequence, served)
+
+    def _add_token(self, served: kv_pb2.Served, request: Any) -> None:
+        shard: int = served.shard
         position = _position_in(served)
         if position is None:
             return
@@ -209,50 +249,31 @@ class ClientSeen:
         with self._mutex:
             seen = self._shards.get(shard)
             if seen is None or seen.generation != position.generation:
-                seen = self._shards[shard] = _ShardSeen(position.generation)
-            seen.encoded = b""
-            seen.revision = max(seen.revision, position.revision)
-            seen.hlc = max(seen.hlc, position.hlc)
-            if origins := position.origins:
+                seen = self._shards[shard] = _ShardSeen(shard, position.generation)
+            seen.add_revision(position.revision)
+            seen.message.hlc = max(seen.message.hlc, position.hlc)
+            for origin in position.origins[:]:
                 self.has_pending = True
-                for origin in origins[:]:
-                    node: str = origin.node
-                    write: tuple[int, int] = (origin.incarnation, origin.sequence)
-                    seen.latest[node] = max(seen.latest.pop(node, write), write)
-                    if isinstance(request, _WRITES):  # Without the echo, this is the new write.
-                        seen.on_written(request.key, node, write, served.sequenced)
-                while len(seen.latest) > SEEN_NODES_MAX:
-                    oldest = next(iter(seen.latest))
-                    del seen.latest[oldest]
-                    seen.own.pop(oldest, None)
-            seen.token = b"" if sent else token
+                seen.node(origin.node).add(origin.incarnation, origin.sequence)
+            seen.token = b"" if sent else served.session
 
     def fill(self, position: kv_pb2.SessionPosition, shard: int, keys: Sequence[bytes] = ()) -> None:
         """Set the field `seen` of a write to the shard. It names the client's pending writes of `keys`."""
         with self._mutex:
             seen = self._shards.get(shard)
-            if seen is not None and seen.encoded:
-                position.ParseFromString(seen.encoded)
-            elif seen is not None:
-                position.Clear()
-                position.shard = shard
-                position.generation = seen.generation
-                position.revision = seen.revision
-                position.hlc = seen.hlc
-                for node, (incarnation, sequence) in seen.latest.items():
-                    position.origins.add(node=node, incarnation=incarnation, sequence=sequence)
-                seen.encoded = position.SerializeToString()
-            if seen is not None and keys:
-                for node, own in seen.own.items():
-                    for key in keys:
-                        if (last := own.get(key)) is not None:
-                            write = kv_pb2.OriginPosition(node=node, incarnation=last[0], sequence=last[1])
-                            position.awaited.add(key=key, write=write)
+            if seen is None:
+                return
+            position.CopyFrom(seen.message)
+            for key in keys:
+                for name, node in seen.nodes.items():
+                    if (last := node.own.get(key)) is not None:
+                        write = kv_pb2.OriginPosition(node=name, incarnation=last[0], sequence=last[1])
+                        position.awaited.add(key=key, write=write)
 
     def fill_pending(self, request: kv_pb2.TxnRequest | kv_pb2.DeletePrefixRequest) -> None:
         """Give the request a position for each shard in which the client has seen a pending write."""
         keys = _keys_of(request) if isinstance(request, kv_pb2.TxnRequest) else []
         del request.seen[:]
         for shard, seen in list(self._shards.items()):
-            if seen.latest:
+            if seen.nodes:
                 self.fill(request.seen.add(), shard, keys)

@@ -3218,9 +3218,11 @@ class Served(protobuf.Message):
         "degraded",
         "epoch",
         "hlc",
+        "incarnation",
         "node",
         "revision",
         "role",
+        "sequence",
         "sequenced",
         "session",
         "shard",
@@ -3241,6 +3243,8 @@ class Served(protobuf.Message):
         epoch: int = 0,
         degraded: bool = False,
         sequenced: int = 0,
+        sequence: int = 0,
+        incarnation: int = 0,
     ) -> None:
         self.node = node
         self.role = role
@@ -3253,6 +3257,8 @@ class Served(protobuf.Message):
         self.epoch = epoch
         self.degraded = degraded
         self.sequenced = sequenced
+        self.sequence = sequence
+        self.incarnation = incarnation
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -3278,6 +3284,10 @@ class Served(protobuf.Message):
             protobuf.write_boolean(out, 10, self.degraded)
         if self.sequenced:
             protobuf.write_uint64(out, 11, self.sequenced)
+        if self.sequence:
+            protobuf.write_uint64(out, 12, self.sequence)
+        if self.incarnation:
+            protobuf.write_uint64(out, 13, self.incarnation)
         return out.getvalue()
 
     @staticmethod
@@ -3317,6 +3327,10 @@ class Served(protobuf.Message):
                 decoded.degraded = reader.boolean()
             elif tag == 88:
                 decoded.sequenced = reader.uint64()
+            elif tag == 96:
+                decoded.sequence = reader.uint64()
+            elif tag == 104:
+                decoded.incarnation = reader.uint64()
             else:
                 raise UnusualEncoding
         reader.leave(end)

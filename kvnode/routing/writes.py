@@ -433,6 +433,8 @@ class EventualWrite(Operation[bytes]):
             write.hlc,
             session.filter_of(write.key),
         )
+        served.sequence = write.sequence
+        served.incarnation = write.origin.incarnation
         served.sequenced = replica.machine.eventual.sequenced[replica.me]
         if isinstance(request, PutRequest):
             self.finish(PutResponse(operation_id=name, acks=acks, served=served).encode())

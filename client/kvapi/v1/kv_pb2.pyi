@@ -119,7 +119,7 @@ WATCH_STATE_SYNCED: WatchState
 WATCH_STATE_ENDED: WatchState
 
 class Served(_message.Message):
-    __slots__ = ("node", "role", "consistency", "shard", "revision", "hlc", "staleness_ms", "session", "epoch", "degraded", "sequenced")
+    __slots__ = ("node", "role", "consistency", "shard", "revision", "hlc", "staleness_ms", "session", "epoch", "degraded", "sequenced", "sequence", "incarnation")
     NODE_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
@@ -131,6 +131,8 @@ class Served(_message.Message):
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     DEGRADED_FIELD_NUMBER: _ClassVar[int]
     SEQUENCED_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
     node: str
     role: Role
     consistency: Consistency
@@ -142,7 +144,9 @@ class Served(_message.Message):
     epoch: int
     degraded: bool
     sequenced: int
-    def __init__(self, node: _Optional[str] = ..., role: _Optional[_Union[Role, str]] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., shard: _Optional[int] = ..., revision: _Optional[int] = ..., hlc: _Optional[int] = ..., staleness_ms: _Optional[int] = ..., session: _Optional[bytes] = ..., epoch: _Optional[int] = ..., degraded: bool = ..., sequenced: _Optional[int] = ...) -> None: ...
+    sequence: int
+    incarnation: int
+    def __init__(self, node: _Optional[str] = ..., role: _Optional[_Union[Role, str]] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., shard: _Optional[int] = ..., revision: _Optional[int] = ..., hlc: _Optional[int] = ..., staleness_ms: _Optional[int] = ..., session: _Optional[bytes] = ..., epoch: _Optional[int] = ..., degraded: bool = ..., sequenced: _Optional[int] = ..., sequence: _Optional[int] = ..., incarnation: _Optional[int] = ...) -> None: ...
 
 class OriginPosition(_message.Message):
     __slots__ = ("node", "incarnation", "sequence", "keys")

@@ -106,3 +106,18 @@ def test_client_names_only_as_many_recent_nodes_as_a_server_accepts() -> None:
     names = [f"n{number}" for number in range(SEEN_NODES_MAX + 2)]
     seen = seen_after(*(served(at(1, **{name: 1})) for name in names))
     assert [origin.node for origin in seen.origins] == names[-rules.SEEN_NODES_MAX :]
+
+
+def test_client_names_its_own_writes_of_a_key_until_they_are_sequenced() -> None:
+    client = ClientSeen(threading.Lock())
+    keys = [b"%d" % number for number in range(1, 1_001)]
+    for sequence, key in enumerate(keys, 1):
+        token = kv_pb2.SessionToken(positions=[kv_pb2.SessionPosition(hlc=sequence, generation=1)])
+        response = kv_pb2.Served(
+            node="n1", session=token.SerializeToString(), incarnation=1, sequence=sequence
+        )
+        response.sequenced = min(sequence - 1, 500)
+        client.on_served(response, kv_pb2.PutRequest(key=key))
+    position = kv_pb2.SessionPosition()
+    client.fill(position, 0, keys)
+    assert [each.key for each in position.awaited] == keys[500:]
