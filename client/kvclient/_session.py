@@ -173,7 +173,7 @@ class _ShardSeen:
         """The field `seen` of the next write. It is updated in place."""
         self.revision = 0
         self.nodes: dict[str, _NodeSeen] = {}
-        """The node that was seen first is dropped first. A shard has fewer replicas than the limit."""
+        """The most recently seen node is last."""
         self.token = b""
         """The token that was parsed last. Concurrent responses often repeat it."""
 
@@ -182,11 +182,12 @@ class _ShardSeen:
             self.message.revision = self.revision = revision
 
     def node(self, name: str) -> _NodeSeen:
-        known = self.nodes.get(name)
+        known = self.nodes.pop(name, None)
         if known is None:
             if len(self.nodes) >= SEEN_NODES_MAX:
                 self.message.origins.remove(self.nodes.pop(next(iter(self.nodes))).message)
-            known = self.nodes[name] = _NodeSeen(self.message.origins.add(node=name))
+            known = _NodeSeen(self.message.origins.add(node=name))
+        self.nodes[name] = known
         return known
 
 

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvapi.v1 import kv_pb2
 from kvapi.v1.kv_pb2 import Served, SessionPosition
 from kvapi.v1.kv_pb2 import SessionToken as TokenMessage
 from kvclient._session import SEEN_NODES_MAX, ClientSeen, Positions, SessionToken, positions_of, text_of
