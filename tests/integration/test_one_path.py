@@ -240,10 +240,10 @@ TOUR = [
 
 CLOCKS_AND_POSITIONS = {
     *("revision", "create_revision", "superseded_by", "hlc", "clock", "left_ms", "ttl_ms", "acks"),
-    *("operation_id", "transaction_id", "session", "read_at"),
+    *("operation_id", "transaction_id", "session", "read_at", "sequence", "incarnation"),
 }
 """The fields of which only the presence is compared."""
-IGNORED = {"node", "role", "staleness_ms", "epoch", "next_page_token"}
+IGNORED = {"node", "role", "staleness_ms", "epoch", "sequenced", "next_page_token"}
 """A full page also has a token if only deleted keys follow it, and earlier runs leave such keys behind."""
 SEQUENCE_NUMBER = re.compile(r"f{8}[0-9a-f]{8}")
 

@@ -46,8 +46,8 @@ MUTANTS = (
         (
             Change(
                 WAL,
-                "        self._disk.rename(SPARE_NAME, segment.name)\n        self._disk.sync_directory()\n",
-                "        self._disk.rename(SPARE_NAME, segment.name)\n",
+                "            raise\n        self._disk.sync_directory()\n",
+                "            raise\n",
             ),
         ),
     ),
