@@ -221,13 +221,14 @@ class Kvnode(System):
         self._killed = ""
         self._administrator: dict[str, str] = {}
         """The variables that give the playground and kvctl the administrator's credentials."""
+        settings = {"storage.log_size_bytes": 0, **(settings or {})}  # A playground would shrink the WAL.
         self.playground = Playground.create(
             self.directory / "cluster",
             nodes,
             self._port,
             shards=shards,
             transport=transport,
-            settings={**(settings or {}), "security.credentials": "tls"} if tls_prefix else settings,
+            settings={**settings, "security.credentials": "tls"} if tls_prefix else settings,
             command=[*python, "-m", "kvnode", "run", "--config", "{config}"],
             etcd=etcd,
         )

@@ -140,10 +140,6 @@ PROPOSALS_PER_SHARD_MAX = 4_096
 
 At 10,000 writes per second this is 0.4 s of work. Exceeding it gives OVERLOADED.
 """
-PROPOSED_SIZE_BYTES_MAX = 64 * 1024 * 1024
-"""The total size of the proposed but unanswered writes on one node."""
-APPLY_BACKLOG_SIZE_BYTES_MAX = 32 * 1024 * 1024
-"""The memory for committed entries that a node has not applied. A follower that has more falls behind."""
 READS_PER_SHARD_MAX = 16_384
 """The strong reads of one shard that wait for a quorum round."""
 PENDING_EVENTUAL_PER_SHARD_MAX = 65_536

@@ -9,6 +9,8 @@ from typing import Final
 
 from kvcommon import keyspaces
 
+WAL_FORMAT: Final = 2
+"""The layout of `storage.frame`. A directory with another one is refused instead of being called corrupt."""
 FROZEN_LOGS_CHECKSUM: Final = 0x4E6A691B
 """The CRC-32 of the newest `effects.txt` in tests/frozen/. It stands for the rules that are not constants."""
 

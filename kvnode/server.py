@@ -73,7 +73,7 @@ def build_metrics(node: Node, process_collectors: Sequence[collectors.Collector]
             serving.local.locks,
             serving.router,
             serving.two_phase.coordinators,
-            replica_set.proposal_bytes,
+            storage.space,
         ),
         partial(collectors.collect_wal, storage.driver, node.core.telemetry.times),
         partial(collectors.collect_shards, storage.driver, node.peers.snapshots),

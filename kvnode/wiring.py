@@ -82,12 +82,13 @@ from kvnode.runtime.node_status import NodeStatus
 from kvnode.runtime.pacer import BACKUP_SHARE, FLUSH_SHARE, SNAPSHOT_SHARE, Pacer
 from kvnode.runtime.prefetch import Prefetcher
 from kvnode.runtime.shard_gc import ShardGc
-from kvnode.runtime.space import Space
 from kvnode.runtime.standing import StandingRecorder
 from kvnode.runtime.sweeper import Sweeper
 from kvnode.runtime.tombstone_retention import TombstoneRetention
 from kvnode.runtime.wal_replay import PEERS_RECORD, Identity, Recovered, replay
 from kvnode.runtime.work_queue import WorkQueue
+from kvnode.space.accounting import Space
+from kvnode.space.capacity import Layout, check_new_directory, directory_size, layout_of
 from kvnode.storage import data_format
 from kvnode.storage.records import NodeRecord
 from kvnode.storage.wal import Wal
@@ -108,6 +109,7 @@ class Core:
     """The cluster map at the start. `Node.map` has the newest one."""
     identity: Identity
     me: Origin
+    layout: Layout
     wal: Wal
     clock: NodeClock
     shard_map: ShardMap
@@ -129,8 +131,10 @@ def recover(
 
     The replayed records are returned separately, so that they can be freed once the node is built.
     """
-    wal = Wal(env.disk, config.storage.segment_size_bytes, env.stage_clock)
-    wal.allowance_bytes = 0  # Until `Space` has measured, a third segment might take the room of a flush.
+    usage = env.disk.usage()
+    layout = layout_of(config.storage, directory_size(usage)[0])
+    check_new_directory(usage, layout, str(config.node.data_dir))
+    wal = Wal(env.disk, layout.segment_bytes, layout.wal_bytes, env.stage_clock)
     recovered = replay(env.watch_replay(wal.recover()))
     cluster_map = load_cluster_map(config, recovered, first_map, wal, env.disk, env.new_uid)
     identity = next_incarnation(config, recovered, cluster_map, wal, env.rng.getrandbits(63) or 1)
@@ -152,6 +156,7 @@ def recover(
         first_map=cluster_map,
         identity=identity,
         me=me,
+        layout=layout,
         wal=wal,
         clock=clock,
         shard_map=shard_map,
@@ -209,17 +214,7 @@ def build_storage(
         on_synced=env.io_budget.on_wal_sync,
     )
     event_log = ClusterEventLog(core.me, driver, env.store, recovered, env.wall_ms)
-    space = Space(
-        core.me.node,
-        config.storage,
-        env.disk,
-        env.store,
-        core.wal,
-        driver,
-        replica_set.tables,
-        core.detector,
-        replica_set.proposal_bytes,
-    )
+    space = Space(core.me.node, core.layout, env.disk, env.store, driver, replica_set.tables, core.detector)
     flusher: Flusher = Flusher(
         driver,
         replica_set.stored,
@@ -236,7 +231,6 @@ def build_storage(
         core.shard_map.shards,
         _pacer(core, FLUSH_SHARE),
         space,
-        recovered.flushed_before_segment,
     )
     pacer = _pacer(core, COMPACTION_SHARE)
     work_queue = WorkQueue(driver.loop, replica_set.meter, driver.fatal)
@@ -340,7 +334,7 @@ def build_peers(
         liveness.tick,
         core.identity.marks,
         _build_standing(core, driver, recovered),
-        on_space_report=storage.space.on_report,
+        on_space_report=storage.space.peers.on_report,
         on_response=lambda peer, response: membership().controller.on_heartbeat_response(peer, response),
         precise_clock=env.precise_clock or driver.time,
     )
@@ -504,7 +498,6 @@ def _build_routing(
         shard_map,
         core.replica_set.stored,
         storage.space,
-        core.replica_set.proposal_bytes,
         peers.heartbeats.is_rejected,
         core.env.store.corrupt_shards,
     )

@@ -87,6 +87,16 @@ def sync_data(descriptor: int) -> None:
         sync_file(descriptor)
 
 
+def open_direct(name: str, directory: int) -> int:
+    """Open a file for aligned writes that bypass the page cache and are durable when they return.
+
+    Raises OSError, with EINVAL or ENOTSUP if the system or the file system has no such writes.
+    """
+    if hasattr(os, "O_DIRECT"):
+        return os.open(name, os.O_WRONLY | os.O_CLOEXEC | os.O_DIRECT | os.O_DSYNC, dir_fd=directory)
+    raise OSError(errno.ENOTSUP, "this system has no direct I/O")
+
+
 def sync_directory(path: str | Path) -> None:
     """Make the names in a directory durable, except on Windows, which has no such call. Raises OSError."""
     if IS_POSIX:

@@ -24,6 +24,7 @@ RETRY_INTERVAL_S = 0.05
 SETTINGS = {
     "faults.enabled": True,
     "storage.ballast_size_bytes": 0,
+    "storage.log_size_bytes": "12MiB",
     "storage.segment_size_bytes": "4MiB",
     "tracing.file": "",
 }

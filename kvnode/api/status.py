@@ -19,10 +19,10 @@ from kvnode.routing.responses import ROLES
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.compaction import Compaction
 from kvnode.runtime.driver import Driver
-from kvnode.runtime.space import Space
 from kvnode.runtime.tombstone_retention import TombstoneRetention
 from kvnode.security.authenticator import Authenticator
 from kvnode.shard.replica import Replica
+from kvnode.space.accounting import Space
 from kvnode.storage.disk import Disk
 from kvnode.storage.store import Store
 from kvnode.storage.wal import Wal

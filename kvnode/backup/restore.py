@@ -34,6 +34,7 @@ from kvnode.shard.leases import lease_id
 from kvnode.shard.row_layout import DATA, HISTORY
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.version import Version, row_of
+from kvnode.space.capacity import check_new_directory, layout_of
 from kvnode.storage import data_format
 from kvnode.storage.disk import Disk
 from kvnode.storage.memtable import Table
@@ -117,6 +118,7 @@ def restore(
     """
     me = cluster_map.members[0]
     shards = range(config.cluster.shards)
+    check_new_directory(disk.usage(), layout_of(config.storage, 0), str(config.node.data_dir))
     data_format.upgrade_to(disk, cluster_map.level)
     wal = Wal(disk, config.storage.segment_size_bytes)
     list(wal.recover())

@@ -4925,6 +4925,7 @@ class ShardAppendResult(protobuf.Message):
         "hint_term",
         "index",
         "out_of_space",
+        "room_bytes",
         "shard",
         "success",
         "term",
@@ -4948,6 +4949,7 @@ class ShardAppendResult(protobuf.Message):
         unplaced_life: int = 0,
         watched: bool = False,
         wants_snapshot: bool = False,
+        room_bytes: int = 0,
     ) -> None:
         self.shard = shard
         self.term = term
@@ -4961,6 +4963,7 @@ class ShardAppendResult(protobuf.Message):
         self.unplaced_life = unplaced_life
         self.watched = watched
         self.wants_snapshot = wants_snapshot
+        self.room_bytes = room_bytes
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -4988,6 +4991,8 @@ class ShardAppendResult(protobuf.Message):
             protobuf.write_boolean(out, 11, self.watched)
         if self.wants_snapshot:
             protobuf.write_boolean(out, 12, self.wants_snapshot)
+        if self.room_bytes:
+            protobuf.write_uint64(out, 13, self.room_bytes)
         return out.getvalue()
 
     @staticmethod
@@ -5029,6 +5034,8 @@ class ShardAppendResult(protobuf.Message):
                 decoded.watched = reader.boolean()
             elif tag == 96:
                 decoded.wants_snapshot = reader.boolean()
+            elif tag == 104:
+                decoded.room_bytes = reader.uint64()
             else:
                 raise UnusualEncoding
         reader.leave(end)

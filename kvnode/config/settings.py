@@ -48,7 +48,7 @@ from kvnode.config.sources import (
     to_config_error,
 )
 from kvnode.limits import ACKS_MAX, NODES_MAX, SHARDS_MAX
-from kvnode.storage.capacity import SIZE_BYTES_MIN, directory_bytes_min
+from kvnode.space.capacity import explain_minimum, layout_of
 
 __all__ = ["Cluster", "Config", "ConfigError", "Node"]
 
@@ -408,10 +408,16 @@ class Watch(Section):
 class Storage(Section):
     """The WAL and the store on disk. A size is a number of bytes or a string such as "64MiB"."""
 
-    segment_size_bytes: Size = Field(default=64 * MIB, ge=64 * KIB, le=4 * GIB)
+    segment_size_bytes: Size = Field(default=32 * MIB, ge=64 * KIB, le=4 * GIB)
     """The size of a WAL segment file.
 
-    Space is reclaimed one segment at a time. Smaller segments mean more files and more directory syncs.
+    A data directory needs about 14 segments and the ballast, so lower this size for a small disk.
+    """
+    log_size_bytes: Size = Field(default=0, ge=0, le=GIB)
+    """The maximum size of the log entries that the node has not flushed. A third of it may be in flight.
+
+    The WAL takes three times this size and three segments. With 0, the node chooses at each start: a 24th of
+    the data directory, between 1 and 24 segments, and no more than its memory allows.
     """
     memtable_size_bytes: Size = Field(default=16 * MIB, ge=64 * KIB, le=4 * GIB)
     """The size at which the memtable of all shards is flushed to the store.
@@ -834,13 +840,13 @@ def _check_timings(config: Config) -> Iterator[tuple[str, str]]:
 
 def _check_sizes(config: Config) -> Iterator[tuple[str, str]]:
     storage = config.storage
-    minimum = directory_bytes_min(storage)
-    if 0 < storage.quota_bytes < minimum:
-        rule = (
-            f"0 or at least {minimum} (ballast_size_bytes + 2 * segment_size_bytes + {SIZE_BYTES_MIN} for "
-            "the store)"
-        )
+    layout = layout_of(storage, 0)
+    if 0 < storage.quota_bytes < layout.directory_bytes_min:
+        rule = f"0 or at least {explain_minimum(layout)}, or raise the quota"
         yield "storage.quota_bytes", f"is {storage.quota_bytes}, but must be {rule}"
+    if 0 < storage.log_size_bytes < 64 * KIB or layout.store_bytes_min > storage.store_size_bytes_max:
+        rule = "0, or between 64 KiB and an eighth of store_size_bytes_max"
+        yield "storage.log_size_bytes", f"is {storage.log_size_bytes}, but must be {rule}"
     if storage.store_size_bytes_max < 2 * storage.memtable_size_bytes:
         rule = f"at least 2 * memtable_size_bytes ({2 * storage.memtable_size_bytes}) to hold two flushes"
         yield "storage.store_size_bytes_max", f"is {storage.store_size_bytes_max}, but must be {rule}"

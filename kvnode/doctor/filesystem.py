@@ -8,19 +8,18 @@ from __future__ import annotations
 import os
 import re
 import stat
-from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
 from kvcommon import portable
 from kvnode.config.fields import GIB
-from kvnode.config.settings import Storage
 from kvnode.doctor.finding import Finding, format_size, ok, problem, problem_from_error, skipped, warning
 from kvnode.doctor.target import Target, as_user
-from kvnode.storage.capacity import capacity_of
+from kvnode.space.capacity import capacity_of, directory_size, explain_minimum, layout_of
 from kvnode.storage.directory import STORE_NAME, find_problem, user_name
-from kvnode.storage.disk import BALLAST_NAME, DiskUsage, RealDisk
+from kvnode.storage.disk import DiskUsage, RealDisk
 from kvnode.storage.store_copy import read_used_bytes
+from kvnode.storage.wal import has_segments
 
 DIRECTORY = "data directory"
 SPACE = "disk space"
@@ -129,22 +128,14 @@ def check_space(target: Target) -> list[Finding]:
         size = min(size, storage.quota_bytes)
         free = min(free, max(0, storage.quota_bytes - used))
     more = "Delete what does not belong to kvnode, enlarge the file system, or raise storage.quota_bytes"
-    needed = _bytes_to_allocate(storage, sizes)
-    if free < needed:
-        found = (
-            f"{what}; the next WAL segments and the ballast need {format_size(needed)}, and without that "
-            "space writes are rejected"
-        )
-        return [problem(SPACE, found, more)]
     usage = _usage(target) if os.path.isdir(target.path) else DiskUsage(free, storage.quota_bytes, {})
-    capacity = capacity_of(usage, storage)
-    if capacity.is_too_small:
-        found = (
-            f"{what}; two WAL segments and the ballast leave the store a limit of only "
-            f"{format_size(capacity.limit_bytes)}"
-        )
-        advice = f"{more}; or lower storage.segment_size_bytes and storage.ballast_size_bytes"
-        return [problem(SPACE, found, advice)]
+    directory_bytes, _ = directory_size(usage)
+    layout = layout_of(storage, directory_bytes)
+    capacity = capacity_of(usage, layout)
+    if directory_bytes < layout.directory_bytes_min:
+        # A node that already has data must be able to start, so that keys can be deleted.
+        finding = warning if has_segments(usage.sizes) else problem
+        return [finding(SPACE, f"{what}; the data directory needs {explain_minimum(layout)}", more)]
     used_bytes = read_used_bytes(os.path.join(path, STORE_NAME))
     if used_bytes is not None:
         what += (
@@ -169,14 +160,6 @@ def _usage(target: Target) -> DiskUsage:
         return disk.usage()
     finally:
         disk.close_all()
-
-
-def _bytes_to_allocate(storage: Storage, names: Collection[str]) -> int:
-    """Return the total size of the ballast, the first segment and the spare segment, unless they exist."""
-    has_segment = any(re.fullmatch(r"log-\d{16}", name) for name in names)
-    segments = (not has_segment) + ("log-spare" not in names)
-    ballast = 0 if BALLAST_NAME in names else storage.ballast_size_bytes
-    return ballast + segments * storage.segment_size_bytes
 
 
 class Mount(NamedTuple):

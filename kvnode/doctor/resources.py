@@ -19,7 +19,7 @@ from kvnode.config.settings import Config
 from kvnode.doctor.finding import Finding, format_size, ok, problem, skipped, warning
 from kvnode.doctor.target import Target
 from kvnode.routing.shard_map import make_shard_map
-from kvnode.runtime.flusher import unflushed_entries_bytes_max, unflushed_rows_bytes_max
+from kvnode.runtime.flusher import unflushed_rows_bytes_max
 
 FILES = "open files"
 MEMORY = "memory"
@@ -88,10 +88,7 @@ def memory_needed(config: Config) -> tuple[int, int]:
     placed = make_shard_map(cluster.addresses, cluster.shards, cluster.replication_factor).replicas
     shards = sum(config.node.name in replicas for replicas in placed)
     least = (
-        PROCESS_SIZE_BYTES
-        + limits.PROPOSED_SIZE_BYTES_MAX
-        + unflushed_entries_bytes_max(config.storage.memtable_size_bytes)
-        + unflushed_rows_bytes_max(config.storage.memtable_size_bytes)
+        PROCESS_SIZE_BYTES + 96 * 1024 * 1024 + unflushed_rows_bytes_max(config.storage.memtable_size_bytes)
     )
     return least, least + shards * limits.LOG_TAIL_SIZE_BYTES_MAX
 

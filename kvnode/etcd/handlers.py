@@ -31,7 +31,6 @@ from kvnode.protocol.two_phase_commit.locks import deletion_of
 from kvnode.routing.router import Router
 from kvnode.runtime.request_context import LongWait, RequestContext
 from kvnode.runtime.response_memory import no_room
-from kvnode.runtime.space import Space
 from kvnode.runtime.timeouts import wait_for_event
 from kvnode.runtime.work_queue import WorkQueue
 from kvnode.shard.budget import copy_cost, read_cost
@@ -39,6 +38,7 @@ from kvnode.shard.evaluate import check_lease_keys
 from kvnode.shard.keyspace.history import Keyspace
 from kvnode.shard.keyspace.leases import check_migrated_lease, etcd_id_of, find_lease
 from kvnode.shard.replica import Replica
+from kvnode.space.accounting import Space
 from kvnode.types import Seconds
 from kvnode.watch.event_batch import ITERATION_BUDGET_US, Budget
 from kvnode.watch.manager import WatchManager

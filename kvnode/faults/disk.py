@@ -27,6 +27,7 @@ class FaultyDisk:
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
+        self.block_size_bytes = disk.block_size_bytes
         self._faults = DiskFaults()
         self._changed = threading.Condition()
         self._failed = ""
@@ -37,7 +38,7 @@ class FaultyDisk:
             self._faults = faults
             self._changed.notify_all()
 
-    def write(self, name: str, offset: int, data: bytes) -> None:
+    def write(self, name: str, offset: int, data: bytes | bytearray) -> None:
         self._check()
         self._delay()
         self._disk.write(name, offset, data)
@@ -49,6 +50,13 @@ class FaultyDisk:
             self._failed = f"cannot sync {name}: input/output error (an injected fault). Restart the node"
             raise DiskFailed(self._failed)
         self._disk.sync(name)
+
+    def write_durably(self, name: str, offset: int, data: bytes | bytearray) -> None:
+        if self._faults.delay or self._faults.fail or self._failed:
+            self.write(name, offset, data)
+            self.sync(name)
+        else:
+            self._disk.write_durably(name, offset, data)
 
     def preallocate(self, name: str, size_bytes: int, ignore_quota: bool = False) -> None:
         self._check()

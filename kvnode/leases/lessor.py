@@ -17,10 +17,10 @@ from kvnode.errors import CorruptRow, KvnodeError, NoLeader
 from kvnode.routing.proposer import Proposer
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import TICK, Subsystem
-from kvnode.runtime.space import Space
 from kvnode.runtime.waiters import resolve
 from kvnode.shard.apply_result import ApplyResult, Expired
 from kvnode.shard.replica import Replica
+from kvnode.space.accounting import Space
 from kvnode.types import Seconds, Shard
 
 LEASE_TIME_LOG_INTERVAL_MS = 1_000

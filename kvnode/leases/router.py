@@ -21,12 +21,12 @@ from kvnode.observability.stages import REPLY, SHARD_READS, WAL_QUEUE
 from kvnode.routing.coroutines import propose, result_of
 from kvnode.routing.operation import FindLeader, Services
 from kvnode.runtime.request_context import RequestContext
-from kvnode.runtime.space import Space
 from kvnode.runtime.timeouts import wait_for_outcome
 from kvnode.shard.apply_result import Expired, Granted
 from kvnode.shard.budget import read_cost
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import DATA
+from kvnode.space.accounting import Space
 from kvnode.types import STRONG, Seconds, Shard
 
 KEYS_LISTED = 4

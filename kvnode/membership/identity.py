@@ -67,5 +67,5 @@ def next_incarnation(
     identity = stored._replace(
         incarnation=stored.incarnation + 1, marks=(*stored.marks, boot_id)[-BOOT_IDS_MAX:]
     )
-    wal.write_at_start([NodeRecord(IDENTITY_RECORD, identity.encode())])
+    wal.write([NodeRecord(IDENTITY_RECORD, identity.encode())])
     return identity

@@ -37,7 +37,6 @@ from kvnode.runtime.wal_replay import FORMER_RECORD, Recovered, ShardRecovery, e
 from kvnode.runtime.worker import Worker
 from kvnode.shard.budget import WorkMeter, read_cost
 from kvnode.shard.pending_rows import LOCAL
-from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import META, after_prefix
 from kvnode.shard.state_machine import StateMachine
@@ -84,7 +83,6 @@ class ReplicaSet:
         self.tables: dict[Shard, Table] = {}
         self.serving: dict[Shard, Replica] = {}
         """The replicas that may serve client requests. A new replica must receive its data first."""
-        self.proposal_bytes = ProposalBytes()
         self.floors: dict[Shard, tuple[Term, Index]] = dict(recovered.floors)
         """The end of the log of each replica that was removed from this node."""
         self.hard_states = {shard: recovery.hard_state for shard, recovery in recovered.shards.items()}
@@ -99,7 +97,7 @@ class ReplicaSet:
                 self.open(shard, placement.now.voters, recovery)
                 if mark := recovery.missing_mark(shard, self.replicas[shard].raft.log):
                     marks.append(mark)
-        wal.write_at_start(marks)
+        wal.write(marks)
         for replica in self.replicas.values():
             self.maybe_serve(replica)
 
@@ -134,7 +132,6 @@ class ReplicaSet:
             rng=self._rng,
             clock=self._clock,
             now=now,
-            proposal_bytes=self.proposal_bytes,
             on_configured=self.maybe_serve,
             floor=self.floors.get(shard, (0, 0)),
             meter=self.meter,

@@ -35,11 +35,10 @@ from kvnode.runtime.catch_up import CatchUp
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import Flusher
 from kvnode.runtime.node_status import NodeStatus
-from kvnode.runtime.space import Space
 from kvnode.runtime.tombstone_retention import TombstoneRetention
 from kvnode.security.authenticator import Authenticator
-from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
+from kvnode.space.accounting import Space
 from kvnode.storage.disk import Disk
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import Store
@@ -133,7 +132,7 @@ def collect_queues(
     locks: LockWaitQueue,
     router: Router,
     coordinators: Coordinators,
-    proposal_bytes: ProposalBytes,
+    space: Space,
 ) -> Iterator[Sample]:
     """Yield the length of each bounded queue, and how full it is."""
     replicas = list(hosted.values())
@@ -149,9 +148,9 @@ def collect_queues(
     yield from _queue("forwards", [router.forwards_in_flight], limits.FORWARDS_IN_FLIGHT_MAX)
     yield from _queue("leader", [router.leader_waits], limits.FORWARDS_IN_FLIGHT_MAX)
     yield from _queue("transactions", [coordinators.in_flight], limits.TRANSACTIONS_COORDINATED_MAX)
-    proposed = proposal_bytes.total
+    proposed = space.log.proposed_bytes()
     yield Sample(families.PROPOSED_BYTES, (), proposed)
-    yield Sample(families.QUEUE_FILL, ("proposed_bytes",), proposed / limits.PROPOSED_SIZE_BYTES_MAX)
+    yield Sample(families.QUEUE_FILL, ("proposed_bytes",), proposed / space.layout.proposed_bytes)
 
 
 def _queue(name: str, lengths: Sequence[int], limit: int) -> Iterator[Sample]:

@@ -14,8 +14,8 @@ from kvnode.protocol.placement.leaders import Rank, best_leader
 from kvnode.protocol.raft import leader
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import Subsystem
-from kvnode.runtime.space import Space
 from kvnode.shard.replica import Replica
+from kvnode.space.accounting import Space
 from kvnode.types import NodeName, Seconds
 
 BALANCE_INTERVAL: Seconds = 1.0
@@ -115,5 +115,8 @@ class LeaderBalancer(Subsystem):
             and self.detector.reachability.is_called_by(name, now)
             and self.detector.state(name) == NODE_STATE_ACTIVE
             # If this node is full too, a full peer serves the deletes just as well.
-            and (self.space.has_room(name) or not (self.space.has_room(self.me) or self.space.is_stuck(name)))
+            and (
+                self.space.has_room(name)
+                or not (self.space.has_room(self.me) or self.space.peers.is_stuck(name))
+            )
         )

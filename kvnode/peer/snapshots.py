@@ -36,7 +36,6 @@ from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import Flusher
 from kvnode.runtime.pacer import Pacer
 from kvnode.runtime.prefetch import Prefetcher, ScanPrefetch
-from kvnode.runtime.space import Space
 from kvnode.runtime.sweeper import Sweeper
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import Worker
@@ -44,6 +43,7 @@ from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import META, Position
 from kvnode.shard.state_machine import StateMachine
+from kvnode.space.accounting import Space
 from kvnode.storage.disk import Disk, DiskFailed, OutOfSpace, retry_if_full
 from kvnode.storage.memtable import Table
 from kvnode.storage.snapshot import encode_chunks

@@ -40,8 +40,6 @@ def _apply_flush_settings(running: Running, config: Config) -> None:
     storage = config.storage
     flusher.memtable_size_bytes = storage.memtable_size_bytes
     flusher.interval = storage.flush_interval_s
-    space = running.node.storage.space
-    space.storage = space.storage.model_copy(update={"memtable_size_bytes": storage.memtable_size_bytes})
 
 
 RELOADABLE: Mapping[str, Callable[[Running, Config], None]] = {

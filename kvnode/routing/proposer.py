@@ -22,7 +22,6 @@ from kvnode.protocol.waiter import Waiter
 from kvnode.routing import session
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
-from kvnode.runtime.space import Space
 from kvnode.shard.apply_result import ApplyResult
 from kvnode.shard.budget import Budget, write_cost
 from kvnode.shard.evaluate import locks_of, new_leases, written_keys
@@ -32,9 +31,9 @@ from kvnode.shard.keyspace.history import ACTIVE, FOLLOWING, state_error
 from kvnode.shard.keyspace.request_limits import check_limits
 from kvnode.shard.keyspace.requests import operations_of
 from kvnode.shard.prefix_deletion import PrefixPage
-from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
 from kvnode.shard.space_budget import Growth
+from kvnode.space.accounting import Space
 from kvnode.storage.long_keys import LONG_KEY_FACTOR, LONG_KEY_SIZE_BYTES_MIN
 from kvnode.types import Change, Hlc, Index, NodeName, Shard
 
@@ -58,7 +57,6 @@ class Proposer:
         shard_map: ShardMap,
         replicas: Mapping[Shard, Replica],
         space: Space,
-        proposal_bytes: ProposalBytes,
         is_rejected: Callable[[], bool],
         corrupt_shards: dict[Shard, str],
     ) -> None:
@@ -68,7 +66,6 @@ class Proposer:
         self._map = shard_map
         self._replicas = replicas
         self._space = space
-        self._proposal_bytes = proposal_bytes
         self._is_rejected = is_rejected
         self.serving = True
         self.refusal = ""
@@ -128,10 +125,11 @@ class Proposer:
         size_bytes += ROW_SIZE_BYTES
         if space.is_restricted or size_bytes > space.headroom_bytes:
             space.admit(replica, growth, size_bytes)
+        if is_entry:
+            space.admit_entry(replica, size_bytes if growth is ADDS else 0)
+        else:  # An eventual write needs no peer. It stays pending until the peers have room.
+            space.admit_eventual()
         if growth is ADDS:
-            # An eventual write needs no peer. It stays pending until the peers have room.
-            if is_entry and space.nearly_full_peers:
-                space.admit_for_peers(replica, size_bytes)
             space.on_admitted(size_bytes)
 
     def _frees(self, replica: Replica, key: bytes) -> bool:
@@ -185,17 +183,16 @@ class Proposer:
         if command.prepare is None and command.decide is None and command.resolve is None:
             command.traceparent = timeline.traceparent
         data = command.encode()
-        size = self._proposal_bytes.total + len(data)
-        limits.admit(size, limits.PROPOSED_SIZE_BYTES_MAX, "bytes of writes are waiting", node=self._me)
         growth = growth_of(command, lambda key: self._frees(replica, key))
         size_bytes = (len(data) + _kept_bytes(replica, command)) * copies
         if command.keyspace is not None:
             size_bytes += _replaced_bytes(replica, command.keyspace, len(data))
-            size_bytes += self._space.log_excess_bytes(len(data))
-        if len(data) >= LONG_KEY_SIZE_BYTES_MIN and (link_bytes := _link_bytes_of(command)):
-            self._space.admit_long_keys(len(data))
-            size_bytes += link_bytes
+        if len(data) >= LONG_KEY_SIZE_BYTES_MIN:
+            size_bytes += _link_bytes_of(command)
+            # On a small disk, one entry can exceed the log. The WAL then borrows the space until a flush.
+            size_bytes += 2 * max(0, len(data) - self._space.layout.log_bytes)
         self._check_space(replica, growth, size_bytes, is_entry=True)
+        self._space.on_appended(replica, len(data))
         timeline.enter(WAL_QUEUE)
         index = replica.raft.log.last_index + 1
         replica.propose([(waiter, data)])

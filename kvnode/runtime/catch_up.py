@@ -18,11 +18,11 @@ from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.log import RaftLog
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import Subsystem
-from kvnode.runtime.space import Space
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import Worker
 from kvnode.shard.replica import Replica
-from kvnode.storage.capacity import retention_bytes
+from kvnode.space.accounting import Space
+from kvnode.space.capacity import retention_bytes
 from kvnode.storage.disk import Disk, DiskFailed
 from kvnode.storage.wal import Wal
 from kvnode.storage.wal_index import Block, Span, read_block
@@ -71,7 +71,7 @@ class CatchUp(Subsystem):
         """Tell the WAL what to retain, and delete the segments that exceed it."""
         space = self.space
         affordable_bytes = retention_bytes(
-            space.measured.disk_usage, space.measured.capacity, space.storage, space.measured.used_bytes
+            space.measured.disk_usage, space.measured.capacity, space.layout, space.measured.used_bytes
         )
         self.wal.retention_bytes = 0 if space.report.is_full else min(self.size_bytes_max, affordable_bytes)
         self.wal.needed_after = {

@@ -24,7 +24,7 @@ class NodeClock:
         self.hlc = HybridLogicalClock(skew_ms_max)
         self.hlc.restore(recovered_bound)
         if (bound := self.wanted_bound()) is not None:
-            wal.write_at_start([clock_record(bound)])
+            wal.write([clock_record(bound)])
             self.hlc.set_bound(bound)
 
     def now(self) -> Hlc:

@@ -20,11 +20,11 @@ from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import Flusher
 from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.pacer import Pacer
-from kvnode.runtime.space import Space
-from kvnode.runtime.space_admission import mib
 from kvnode.runtime.sweeper import Sweeper
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import Worker
+from kvnode.space.accounting import Space
+from kvnode.space.capacity import mib
 from kvnode.storage.disk import BALLAST_NAME, Disk, OutOfSpace, release_retained
 from kvnode.storage.store import Store
 from kvnode.storage.store_copy import CopyFailed, Row

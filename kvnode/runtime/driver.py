@@ -149,8 +149,8 @@ class Driver:
         self._yield_until: Seconds = 0.0
         self._stalled = False
         self._stalled_since = 0.0
-        self._blocked: WalBatch | None = None
-        """The entries and eventual writes that are waiting for disk space."""
+        self.writing_blocked = False
+        """True while a batch waits for disk space."""
         self._idle_waiters: list[asyncio.Future[None]] = []
 
     # ---- events --------------------------------------------------------------------------------------------
@@ -213,7 +213,7 @@ class Driver:
     def _write_record(self, record: Record) -> asyncio.Future[None]:
         future: asyncio.Future[None] = self.loop.create_future()
         self._next.records.append(record)
-        self._next.waiters.append((record, future))
+        self._next.waiters.append(future)
         self._schedule()
         return future
 
@@ -236,12 +236,7 @@ class Driver:
     def _has_work(self) -> bool:
         """True if records may be on their way to the WAL. The last of them always reaches `_complete`."""
         is_queued = bool(self._next.records) or self.throttle.is_holding
-        return bool(self._writing or self._blocked or is_queued or self._next_drain.is_scheduled)
-
-    @property
-    def writing_blocked(self) -> bool:
-        """True if entries are waiting for disk space."""
-        return self._blocked is not None
+        return bool(self._writing or is_queued or self._next_drain.is_scheduled)
 
     @property
     def disk_wait(self) -> Seconds:
@@ -408,8 +403,6 @@ class Driver:
         if batch.is_empty and not self._idle_waiters:
             return
         self._next = WalBatch()
-        if self._blocked is not None:
-            batch = batch.set_aside(self._blocked)
         self._submit(batch)
 
     def _on_throttle_timer(self) -> None:
@@ -420,8 +413,9 @@ class Driver:
         if not batch.records:
             self._complete(batch)
             return
+        if self._writing is None:  # A batch that keeps finding no space counts as a disk stall.
+            self._writing_since = self.time()
         self._writing = batch
-        self._writing_since = self.time()
         write = self.times.on_submit(len(batch.records), batch.ends())
         write.was_throttled = batch.throttled_for > 0
         self._log_worker.submit(self._write, batch.records, write).add_done_callback(
@@ -440,6 +434,7 @@ class Driver:
         error = None if future.cancelled() else future.exception()
         if self._stopped or future.cancelled():
             return
+        self.writing_blocked = isinstance(error, OutOfSpace)
         if isinstance(error, OutOfSpace):
             self._on_out_of_space(batch, error)
             return
@@ -474,7 +469,7 @@ class Driver:
             resolve(answer.token, answer.message)
         for reply in batch.accepted:
             resolve(reply.token, reply.result)
-        for _, token in batch.waiters:
+        for token in batch.waiters:
             resolve(token, None)
         if eventual:
             self._outbox().want_eventual(at_once=led_elsewhere)
@@ -487,18 +482,7 @@ class Driver:
     def _on_out_of_space(self, batch: WalBatch, error: OutOfSpace) -> None:
         self.set_out_of_space(True, str(error))
         self.on_space_wanted()
-        self._writing = None
-        if self._blocked is None:
-            self._blocked = WalBatch()
-            self.loop.call_later(SPACE_RETRY_INTERVAL, self._retry)
-        small = batch.set_aside(self._blocked)
-        if len(small.records) == len(batch.records):
-            # Even the WAL's reserve is exhausted, so nothing can be acknowledged until there is space.
-            self._writing = small
-            self.loop.call_later(SPACE_RETRY_INTERVAL, self._resubmit, small)
-            return
-        self._submit(small)
-        self._schedule()
+        self.loop.call_later(SPACE_RETRY_INTERVAL, self._resubmit, batch)
 
     def _resubmit(self, batch: WalBatch) -> None:
         if not self._stopped:
@@ -515,18 +499,6 @@ class Driver:
             logger.error("out of space: writes are rejected, reads are still served", error=reason)
         else:
             logger.info("disk space is available again: writes are accepted")
-
-    def _retry(self) -> None:
-        if self._stopped:
-            return
-        if self._writing is not None:
-            self.loop.call_later(SPACE_RETRY_INTERVAL, self._retry)
-            return
-        batch = self._blocked
-        self._blocked = None
-        if batch is not None:
-            batch.drop_removed_entries()
-            self._submit(batch)
 
     def run(self, step: Callable[..., None], *arguments: Any) -> None:
         """Call a function that advances the protocol cores. Any exception is fatal to the node."""

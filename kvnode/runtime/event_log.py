@@ -15,8 +15,9 @@ from kvnode.protocol.failure_detection.actions import Transition
 from kvnode.protocol.raft.leader_history import Leadership
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.durable_ring import DurableRing, Kind
-from kvnode.runtime.flusher import NODE_ROWS, Rows
+from kvnode.runtime.flusher import Rows
 from kvnode.runtime.wal_replay import ALIVE_RECORD, LEADERSHIP_RECORD, NODE_EVENT_RECORD, Recovered
+from kvnode.storage.live_records import NODE_ROWS
 from kvnode.storage.records import NodeRecord
 from kvnode.storage.store import Store
 from kvnode.types import NodeName, Origin, Seconds, Shard

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -20,13 +21,14 @@ from kvnode import limits
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.pacer import Pacer
-from kvnode.runtime.space import Space
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import Worker
 from kvnode.runtime.write_throttle import allowed_bytes_per_s
 from kvnode.shard.pending_rows import FlushRow, encode_rows
 from kvnode.shard.replica import Replica
+from kvnode.space.accounting import Space
 from kvnode.storage.disk import Disk, OutOfSpace, release_retained
+from kvnode.storage.live_records import NODE_ROWS
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import Store
 from kvnode.storage.wal import Wal
@@ -34,14 +36,11 @@ from kvnode.types import Index, Seconds, Shard
 
 logger = structlog.get_logger(__name__)
 
-NODE_ROWS: Shard = 65_535
-"""The pseudo-shard for the node's own rows. It sorts after every real shard."""
-
 FULL_RETRY_INTERVAL: Seconds = 1.0
 """The delay before a flush that found no space is retried. Each attempt costs event loop time."""
 
 SHORT_INTERVAL: Seconds = 1.0
-"""The flush interval while space is short. Deletes and WAL truncation free nothing until a flush."""
+"""The flush interval while space is short. Deletes free nothing until a flush."""
 
 PARTS_MAX = 32
 """The approximate maximum number of transactions into which a flush of full memtables is split."""
@@ -72,11 +71,6 @@ def unflushed_rows_bytes_max(memtable_size_bytes: int) -> int:
     return max(2 * memtable_size_bytes, PAUSE_SIZE_BYTES_MIN)
 
 
-def unflushed_entries_bytes_max(memtable_size_bytes: int) -> int:
-    """Return the size of the applied entries at which applying pauses. Half of it triggers a flush."""
-    return 2 * max(4 * memtable_size_bytes, PAUSE_SIZE_BYTES_MIN)
-
-
 class NodeState(Protocol):
     """The node's own state that each flush includes, implemented by `ClusterEventLog`."""
 
@@ -105,8 +99,6 @@ class Flusher(Subsystem):
     """The number of shards in the cluster."""
     _pacer: Pacer
     _space: Space
-    _flushed_before_segment: int
-    """The WAL segment that was active when a flush began that has been synced since, or 0."""
 
     def __post_init__(self) -> None:
         self._retry_at: Seconds = 0.0
@@ -114,11 +106,8 @@ class Flusher(Subsystem):
         self.replaced: dict[Shard, Index] = {}
         """The last index of each snapshot that is in the store but that its replica has not loaded yet."""
         self._flushed_at = self._driver.loop.time()
-        self._log_size_bytes = 0
-        """The size of the WAL when the last flush began, minus what that flush truncated."""
-        self._flushed = dict.fromkeys(range(self._shards), NO_REPLICA)
-        """The index of each shard in the store at the start, or after the last complete flush."""
-        self._flushed.update((shard, replica.flushed) for shard, replica in self._replicas.items())
+        self._written_bytes = -self._log.size_bytes
+        """The value of `Wal.written_bytes` when the last flush began."""
         self.durations = Histogram()
         """The durations of successful flushes in microseconds, with pacing but without WAL truncation."""
         self._is_near_pause = False
@@ -138,18 +127,6 @@ class Flusher(Subsystem):
         # Copy the tables, because the store thread calls this while the event loop may add a replica.
         return sum(table.size_bytes for table in list(self._tables.values()))
 
-    def _has_applied_entries(self, share: float) -> bool:
-        """Return True if the applied entries that await a flush have reached `share` of their size limit.
-
-        Overwrites do not enlarge a memtable, and a follower may receive gigabytes of them within seconds.
-        """
-        size_bytes = sum(
-            r.raft.log.size_bytes_after(r.flushed) - r.raft.log.size_bytes_after(r.applied)
-            for r in self._replicas.values()
-            if r.machine.rows.corruption is None and r.shard not in self.replaced
-        )
-        return size_bytes >= share * unflushed_entries_bytes_max(self.memtable_size_bytes)
-
     @property
     def is_full(self) -> bool:
         """True if the memtables have reached their size limit. Any thread may read this."""
@@ -165,17 +142,18 @@ class Flusher(Subsystem):
         """True if a flush should start. This is False for a while after a flush has found no space."""
         if self._driver.loop.time() < self._retry_at:
             return False
-        logged_bytes = self._log.size_bytes - self._log_size_bytes
-        if self.is_full or self._space.has_flush_failed or self._space.wants_flush(logged_bytes):
+        layout = self._space.layout
+        logged_bytes = self._log.written_bytes - self._written_bytes
+        if self.is_full or self._space.has_flush_failed or self._space.wants_flush():
             return True
-        if self._has_applied_entries(0.5):
+        if logged_bytes >= max(layout.log_bytes, layout.segment_bytes):  # A start would have to read it all.
             return True
         age = self._driver.loop.time() - self._flushed_at
-        if age >= SHORT_INTERVAL and (self._log.needs_truncation or self._space.is_log_pinned):
-            return True
-        old = age >= (min(self.interval, SHORT_INTERVAL) if self._space.is_full else self.interval)
-        # The node's own records fill the WAL even if it is idle. A snapshot unpins segments without a flush.
-        if old and (logged_bytes >= self._space.storage.segment_size_bytes or self._log.pinned_by):
+        # Only a flush tells the WAL that a snapshot has replaced entries.
+        is_short = self._space.is_full or self._log.live_bytes > layout.log_bytes
+        old = age >= (min(self.interval, SHORT_INTERVAL) if is_short else self.interval)
+        # The node's own records fill the WAL even if it is idle.
+        if old and logged_bytes >= layout.segment_bytes:
             return True
         # Compare indexes, not sizes: transaction votes, outcomes and results reach the memtable only when it
         # is frozen.
@@ -183,7 +161,7 @@ class Flusher(Subsystem):
 
     @property
     def _is_urgent(self) -> bool:
-        return self.is_behind or self._space.is_restricted or self._log.needs_truncation
+        return self.is_behind or self._space.is_restricted
 
     def step_bytes(self, writers: int = 1) -> int:
         """Return the size of a step for each of `writers` snapshots or sweeps.
@@ -213,9 +191,8 @@ class Flusher(Subsystem):
         can_flush = not self._space.has_flush_failed
         flush_bytes_per_s = self._committed_bytes / self._committing if self._committing and can_flush else 0
         self._driver.throttle.bytes_per_s = allowed_bytes_per_s(flush_bytes_per_s, excess)
-        self._is_near_pause = excess > 0 or self._has_applied_entries(0.5)
-        must_pause = self._memtable_bytes >= pause_bytes or self._has_applied_entries(1.0)
-        self._driver.pause_applying(must_pause and can_flush)
+        self._is_near_pause = excess > 0 or self._space.is_log_half_full()
+        self._driver.pause_applying(self._memtable_bytes >= pause_bytes and can_flush)
 
     async def _maybe_flush(self) -> None:
         if self.due and not self.lock.locked():
@@ -237,13 +214,15 @@ class Flusher(Subsystem):
             if self._fatal_error is not None:
                 raise self._fatal_error
             began = self._driver.loop.time()
-            segment = self._log.active_segment
-            self._log_size_bytes = self._log.size_bytes
+            # The worker keeps the order, so all records that are created from now on follow this mark.
+            self._log_worker.submit(self._log.begin_flush)
+            self._written_bytes = self._log.written_bytes
+            eventual_bytes = self._space.log.eventual_bytes
             # Copy both, because replicas may be added or removed during the flush.
             replicas = dict(self._replicas)
             tables = dict(self._tables)
             # The WAL keeps nothing for a shard that no longer has a replica here.
-            flushed = dict.fromkeys(range(self._shards), NO_REPLICA)
+            flushed = dict.fromkeys([*range(self._shards), NODE_ROWS], NO_REPLICA)
             replaced = dict(self.replaced)
             for shard, replica in replicas.items():
                 if shard in replaced:
@@ -273,6 +252,7 @@ class Flusher(Subsystem):
                     await self._store_worker.submit(self._commit, part, paced)
                 except OutOfSpace as error:
                     failure = str(error)
+                    flushed = {shard: index for shard, index in flushed.items() if shard not in part}
                     continue  # The deletes of the other shards may make room for this part.
                 except BaseException as error:
                     self._fatal_error = error
@@ -292,23 +272,14 @@ class Flusher(Subsystem):
                 for table in tables.values():
                     table.thaw(flushed=False)
                 self._on_full(failure)
-                if self._flushed_before_segment:
-                    self._set_log_peak()
-                    # A crash may have left the old copy of rewritten entries in the space that is missing.
-                    await self._log_worker.submit(
-                        self._log.truncate, self._flushed, self._flushed_before_segment
-                    )
+                await self._log_worker.submit(self._log.truncate, flushed)
                 return False
             self._node.on_flushed()
             self._flushed_at = self._driver.loop.time()
             self.durations.record(int((self._flushed_at - began) * 1_000_000))
             self._space.has_flush_failed = False
-            bytes_before = self._log.size_bytes
-            self._flushed = flushed
-            self._flushed_before_segment = segment
-            cut = await self._log_worker.submit(self._log.truncate, flushed, segment)
-            self._log_size_bytes -= max(0, bytes_before - self._log.size_bytes)
-            await self._unpin_log()
+            self._space.log.eventual_bytes -= eventual_bytes
+            cut = await self._log_worker.submit(self._log.truncate, flushed)
             logger.debug("flushed", rows=count, segments_cut=cut)
             return True
 
@@ -317,28 +288,6 @@ class Flusher(Subsystem):
             return  # The duration of a small transaction is that of its syncs.
         self._committed_bytes = self._committed_bytes * RATE_MEMORY + size_bytes
         self._committing = self._committing * RATE_MEMORY + self._driver.loop.time() - began
-
-    def _set_log_peak(self) -> None:
-        """Tell the WAL what the store's file leaves free. The last tick has not seen this flush."""
-        directory_bytes = self._space.measured.capacity.directory_bytes
-        self._log.peak_bytes_max = directory_bytes - self._store.usage().file_bytes
-
-    async def _unpin_log(self) -> None:
-        """Offer the WAL the entries of the stalled shards, which it may rewrite (invariant 31).
-
-        A shard that is corrupt or has no majority would otherwise make the WAL grow by all other writes.
-        """
-        self._set_log_peak()
-        stalled = {shard: replica for shard, replica in self._replicas.items() if _is_stalled(replica)}
-        is_pinned = any(shard in stalled for shard in self._log.pinned_by)
-        if is_pinned:
-            logs = {shard: r.raft.log.entries_after(r.flushed) for shard, r in stalled.items()}
-            if await self._log_worker.submit(
-                self._log.rewrite, logs, self._flushed, self._flushed_before_segment
-            ):
-                self._log_size_bytes = 0  # Only another flush frees the segment before the copy.
-                is_pinned = self._driver.out_of_space
-        self._space.is_log_pinned = is_pinned
 
     def _commit(self, part: Mapping[Shard, Rows], paced: bool) -> None:
         """Commit on the store thread, and retry once immediately if there is no space.
@@ -369,7 +318,9 @@ class Flusher(Subsystem):
             self._driver.set_out_of_space(True, reason)
 
     def _is_out_of_memory(self) -> bool:
-        return self._memtable_bytes >= 2 * self.memtable_size_bytes
+        return self._memtable_bytes >= 2 * self.memtable_size_bytes or (
+            self._space.log.applied_bytes() >= 3 * self._space.layout.log_bytes // 4
+        )
 
     def on_space_wanted(self) -> None:
         """Try to make room on a full disk, unless an attempt is already running."""
@@ -387,7 +338,8 @@ class Flusher(Subsystem):
     async def _maybe_leave_full_disk(self) -> None:
         if self._driver.writing_blocked or (self._space.has_flush_failed and self._is_out_of_memory()):
             return
-        if await self._log_worker.submit(self._log.reserve_spare):
+        with suppress(OutOfSpace):
+            await self._log_worker.submit(self._log.check_writable)
             self._driver.set_out_of_space(False)
 
     async def close(self) -> None:
@@ -395,12 +347,6 @@ class Flusher(Subsystem):
         if self._space_task is not None:
             self._space_task.cancel()
             await asyncio.gather(self._space_task, return_exceptions=True)
-
-
-def _is_stalled(replica: Replica) -> bool:
-    """Return True if neither the next flush nor a snapshot is about to free the replica's entries."""
-    can_flush = replica.applied != replica.flushed and replica.machine.rows.corruption is None
-    return not (can_flush or replica.installing)
 
 
 def _split_transactions(

@@ -9,8 +9,8 @@ from kvapi.v1.failure_detection_pb2 import Progress
 from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NODE_STATE_INACTIVE, NODE_STATE_RECOVERING, NodeState
 from kvnode.protocol.failure_detection.degradation import Degradation
 from kvnode.runtime.driver import Driver
-from kvnode.runtime.space import Space
 from kvnode.shard.replica import Replica
+from kvnode.space.accounting import Space
 from kvnode.storage.store import Store
 from kvnode.types import Shard
 

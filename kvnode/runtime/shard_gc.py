@@ -16,13 +16,13 @@ from kvnode.protocol.raft import leader
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import TICKS_PER_SECOND, Subsystem
 from kvnode.runtime.prefetch import Prefetch, Prefetcher
-from kvnode.runtime.space import Space
 from kvnode.runtime.tombstone_retention import TombstoneRetention
 from kvnode.shard.budget import delete_space
 from kvnode.shard.keyspace.change_index import limit_memory
 from kvnode.shard.keyspace.deletion import verify_next_step
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_spans import rows_of_step
+from kvnode.space.accounting import Space
 from kvnode.types import Shard
 
 

@@ -69,5 +69,4 @@ class StandingRecorder:
 
         standing = Standing(self.accepted, error.message[:REASON_LENGTH_MAX], self.generation)
         records = [NodeRecord(STANDING_RECORD, standing.encode())]
-        # The directory will not start again, so the record may use the space that is reserved for starts.
-        self.log_worker.submit(self.wal.write_at_start, records).add_done_callback(on_written)
+        self.log_worker.submit(self.wal.write, records).add_done_callback(on_written)

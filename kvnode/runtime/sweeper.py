@@ -15,9 +15,9 @@ from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import FULL_RETRY_INTERVAL, Flusher
 from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.pacer import Pacer
-from kvnode.runtime.space import Space
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import Worker
+from kvnode.space.accounting import Space
 from kvnode.storage.disk import Disk, OutOfSpace, retry_if_full
 from kvnode.storage.store import Row, Store
 from kvnode.types import Shard

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import structlog
 
 from kvnode.protocol.failure_detection import FailureDetector
-from kvnode.runtime.space import Space
 from kvnode.shard.replica import Replica
+from kvnode.space.accounting import Space
 from kvnode.types import Index, NodeName, Seconds, Shard
 
 if TYPE_CHECKING:

@@ -1,16 +1,10 @@
-"""A batch of WAL records, and the responses that must wait until it is durable.
-
-The WAL keeps a reserve for terms, votes and node records. When entries no longer fit, `WalBatch.set_aside`
-splits the batch, so that a full disk stops writes but not elections or the clock.
-"""
+"""A batch of WAL records, and the responses that must wait until it is durable."""
 
 from __future__ import annotations
 
 from kvapi.v1 import election_pb2
-from kvnode.codec.messages import ShardAppendResult
 from kvnode.protocol.raft.messages import OutgoingResponse
 from kvnode.protocol.waiter import Waiter
-from kvnode.runtime.wal_replay import SNAPSHOT_MARK
 from kvnode.shard.ready import DurablePosition, Reply
 from kvnode.shard.replica import Replica
 from kvnode.storage.memtable import ROW_OVERHEAD_BYTES
@@ -28,7 +22,7 @@ class WalBatch:
         self.positions: list[tuple[Replica, DurablePosition]] = []
         self.answers: list[OutgoingResponse] = []
         self.accepted: list[Reply] = []
-        self.waiters: list[tuple[Record, Waiter[None]]] = []
+        self.waiters: list[Waiter[None]] = []
         """The waiters for individual records."""
         self.throttled_for: Seconds = 0.0
 
@@ -72,63 +66,3 @@ class WalBatch:
                     own = max(own, sequence)
             ends.append((replica.shard, position.index, own))
         return ends
-
-    def drop_removed_entries(self) -> None:
-        """Drop the entries that a later removal marker in this batch discards, as recovery would.
-
-        On a full disk, they would block the marker, and thus the removal that frees space (invariant 31).
-        """
-        removed: set[Shard] = set()
-        kept: list[Record] = []
-        for record in reversed(self.records):
-            if isinstance(record, EntryRecord):
-                if record.kind == SNAPSHOT_MARK and not record.index:
-                    removed.add(record.shard)
-                elif record.kind != SNAPSHOT_MARK and record.shard in removed:
-                    continue
-            kept.append(record)
-        self.records = kept[::-1]
-
-    def set_aside(self, later: WalBatch) -> WalBatch:
-        """Append the entries and eventual writes to `later`, and return a batch with the remainder.
-
-        If a shard's entries are deferred, its responses must be deferred too (invariant 1). Votes are the
-        exception, because a vote promises only a term and nothing about entries. So are rejections. Appends
-        that arrive while the entries wait are rejected, because the leader may need the response to tell the
-        shard what is committed, and only that can free the WAL (invariant 31).
-        """
-        was_waiting = dict.fromkeys(_shard_of(record) for record in later.records)
-        immediate = WalBatch()
-        for record in self.records:
-            (later if _is_large(record) else immediate).records.append(record)
-        for replica, position in self.positions:
-            if position.hard_term:
-                immediate.positions.append((replica, DurablePosition(0, 0, position.hard_term, ())))
-            if position.index or position.eventual:
-                later.positions.append(
-                    (replica, DurablePosition(position.index, position.term, 0, position.eventual))
-                )
-        waiting = dict.fromkeys(_shard_of(record) for record in later.records)
-        for answer in self.answers:
-            if isinstance(answer.message, ShardAppendResult) and answer.message.shard in was_waiting:
-                answer.reject_for_space()
-            must_wait = answer.message.shard in waiting and _acknowledges_records(answer.message)
-            (later if must_wait else immediate).answers.append(answer)
-        for record, waiter in self.waiters:
-            (later if _is_large(record) else immediate).waiters.append((record, waiter))
-        later.accepted.extend(self.accepted)
-        return immediate
-
-
-def _acknowledges_records(message: object) -> bool:
-    if isinstance(message, ShardAppendResult):
-        return message.success
-    return not isinstance(message, election_pb2.RequestVoteResponse)
-
-
-def _is_large(record: Record) -> bool:
-    return isinstance(record, EntryRecord | EventualRecord)
-
-
-def _shard_of(record: Record) -> Shard:
-    return getattr(record, "shard", -1)

@@ -34,7 +34,6 @@ from kvnode.storage.records import (
     NodeRecord,
     Record,
 )
-from kvnode.storage.wal import FLUSHED_RECORD
 from kvnode.types import Entry, HardState, Hlc, Index, Shard, Term
 
 IDENTITY_RECORD = 1
@@ -52,7 +51,7 @@ STANDING_RECORD = 8
 - FORMER: the last log position of each replica that was removed from this node.
 - STANDING: whether peers have accepted this directory or proved it stale (`runtime.standing`).
 
-Kind 7 is `FLUSHED_RECORD`, which the WAL writes itself.
+Kind 7 is `FLUSH_RECORD`, which the WAL writes itself.
 """
 NODE_EVENT_RECORD = 17
 LEADERSHIP_RECORD = 18
@@ -181,8 +180,6 @@ class Recovered:
     shards: dict[Shard, ShardRecovery] = field(default_factory=dict)
     alive_ms: int = 0
     """The last Unix millisecond at which the previous incarnation is known to have run, or 0."""
-    flushed_before_segment: int = 0
-    """The segment of the latest `FLUSHED_RECORD`, or 0."""
     ring_records: dict[int, list[bytes]] = field(default_factory=dict)
     """The records of each `DurableRing`, by kind."""
     records: int = 0
@@ -229,8 +226,6 @@ def _on_node_record(recovered: Recovered, record: NodeRecord) -> None:
         recovered.floors = decode_floors(record.data)
     elif record.kind == ALIVE_RECORD:
         recovered.alive_ms = int(record.data)
-    elif record.kind == FLUSHED_RECORD:
-        recovered.flushed_before_segment = int(record.data)
     elif record.kind >= NODE_KINDS_KEPT:
         recovered.ring_records.setdefault(record.kind, []).append(record.data)
 

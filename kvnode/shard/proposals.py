@@ -1,4 +1,4 @@
-"""Tracks a leader's proposals by log index until their outcome is known, along with their total size."""
+"""Tracks a leader's proposals by log index until their outcome is known."""
 
 from __future__ import annotations
 
@@ -12,26 +12,16 @@ from kvnode.types import Index, Term
 class PendingProposal:
     """A proposal that is in the log and not yet applied."""
 
-    def __init__(self, term: Term, token: Waiter[ApplyResult] | None, size_bytes: int) -> None:
+    def __init__(self, term: Term, token: Waiter[ApplyResult] | None) -> None:
         self.term = term
         self.token = token
-        self.size_bytes = size_bytes
-
-
-class ProposalBytes:
-    """The size of all unresolved proposals of a node, which its replicas maintain together."""
-
-    def __init__(self) -> None:
-        self.total = 0
 
 
 class Proposals:
     """The pending proposals of one replica, including those whose callers have stopped waiting."""
 
-    def __init__(self, node_bytes: ProposalBytes) -> None:
+    def __init__(self) -> None:
         self.by_index: dict[Index, PendingProposal] = {}
-        self.size_bytes = 0
-        self._node_bytes = node_bytes
 
     def __len__(self) -> int:
         return len(self.by_index)
@@ -39,14 +29,12 @@ class Proposals:
     def add(self, index: Index, proposal: PendingProposal) -> None:
         """Add a proposal at an index that has none."""
         self.by_index[index] = proposal
-        self._count(proposal.size_bytes)
 
     def take(self, index: Index) -> PendingProposal | None:
         """Remove and return the proposal at `index`, if there is one."""
         proposal = self.by_index.get(index) if self.by_index else None
         if proposal is not None:
             del self.by_index[index]
-            self._count(-proposal.size_bytes)
         return proposal
 
     def take_all(self, which: Callable[[Index, PendingProposal], bool]) -> list[PendingProposal]:
@@ -55,7 +43,3 @@ class Proposals:
         for index in chosen:
             self.take(index)
         return list(chosen.values())
-
-    def _count(self, change_bytes: int) -> None:
-        self.size_bytes += change_bytes
-        self._node_bytes.total += change_bytes

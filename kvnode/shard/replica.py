@@ -45,11 +45,11 @@ from kvnode.shard.budget import Budget, WorkMeter, write_cost
 from kvnode.shard.failed_entry import MarkEntry, describe_failure
 from kvnode.shard.pending_rows import FlushRow, PendingWriteRows
 from kvnode.shard.placement import Table
-from kvnode.shard.proposals import PendingProposal, ProposalBytes, Proposals
+from kvnode.shard.proposals import PendingProposal, Proposals
 from kvnode.shard.ready import DurablePosition, Ready, Reply
 from kvnode.shard.row_layout import DATA
 from kvnode.shard.sequencer import Sequencer
-from kvnode.shard.space_budget import Room
+from kvnode.shard.space_budget import ENTRY_OVERHEAD_BYTES, Room
 from kvnode.shard.staleness import StalenessTracker
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.waiters import ShardWaiters
@@ -98,7 +98,6 @@ class Replica:
         rng: random.Random,
         clock: Callable[[], Hlc],
         now: Seconds,
-        proposal_bytes: ProposalBytes,
         on_configured: Callable[[Replica], None],
         floor: tuple[Term, Index] = (0, 0),
         meter: WorkMeter | None = None,
@@ -110,7 +109,6 @@ class Replica:
             voters: The shard's voters, unless its log or its table holds a configuration.
             handoff_after: Seconds after which other nodes' pending writes are forwarded to the peers.
             gather_for: Seconds for which the leader batches eventual writes into one entry.
-            proposal_bytes: The node's total, to which the replica adds the size of its proposals.
             on_configured: Called with the replica when its configuration changes.
             floor: The end of the log of an earlier replica of this shard on this node, as in `Raft`.
             meter: The node's total, to which the replica adds its work.
@@ -146,7 +144,7 @@ class Replica:
             self.applied, self.machine.expiry.lease_time_ms, now, settings.clock_drift_max
         )
         self.flushed: Index = self.machine.applied
-        self.proposals = Proposals(proposal_bytes)
+        self.proposals = Proposals()
         self._on_configured = on_configured
         self._configured = self.raft.configuration
         self.installing = False
@@ -229,11 +227,6 @@ class Replica:
         """The size of the pending eventual writes that the next flush will add to the store."""
         return self.pending_writes.size_bytes_after(self._pending_rows.stored_up_to)
 
-    @property
-    def sequencing_bytes(self) -> int:
-        """The size of the eventual writes that this leader has proposed and not yet applied."""
-        return self._sequencer.in_flight_bytes
-
     def lease_time_ms(self) -> int:
         """Return the lease time for an entry proposed now. Every entry that sets a TTL must carry it."""
         return self.lease_clock.read(self.raft.term)
@@ -249,13 +242,13 @@ class Replica:
             self._replies.extend(Reply(token, self._no_leader()) for token, _ in proposals)
             return
         index = leader.propose(self.raft, [data for _, data in proposals])
-        for token, data in proposals:
+        for token, _ in proposals:
             replaced = self.proposals.take(index)
             if replaced is not None:
                 # A proposal of an earlier term was overwritten at this index, but another replica may still
                 # commit it (Ongaro 2014, figure 3.7).
                 self._replies.append(Reply(replaced.token, self._unknown()))
-            self.proposals.add(index, PendingProposal(self.raft.term, token, len(data)))
+            self.proposals.add(index, PendingProposal(self.raft.term, token))
             index += 1
 
     def configure(self, configuration: Configuration, now: Seconds) -> None:
@@ -317,8 +310,13 @@ class Replica:
         write = self.pending_writes.accept(
             key, change, hlc, self.applied, now, traceparent, ttl, seen, is_pinned
         )
-        self._eventual_due.append(write)
+        self._record(write)
         self._accepted.append(Reply(token, write))
+
+    def _record(self, write: Write) -> None:
+        self._eventual_due.append(write)
+        if self.room is not None:
+            self.room.on_recorded(write.size_bytes)
 
     def _latest_pending_at(self, key: bytes) -> list[Write]:
         """Return each origin's last write of the key that is blocked or pending."""
@@ -358,18 +356,14 @@ class Replica:
             result.wants_snapshot = result.success and is_stuck and append.commit > result.index
 
     def _reject_for_space(self, sender: NodeName, append: ShardAppend, token: object, now: Seconds) -> None:
-        """Reject the entries, but take the commit index. Only applied entries can leave a full WAL.
-
-        If that does not help, for example because the log ends in entries of a deposed leader, ask for a
-        snapshot.
-        """
+        """Reject the entries, so that the leader tries again later, but take the commit index."""
         del append.entries[:]
         self.raft.on_append(sender, append, token, now)
-        response = self.raft.out_answers[-1]
-        is_stalled = self.flushed >= self.raft.applicable and append.commit > self.raft.commit
-        if response.message.success and is_stalled and self.room is not None:
-            response.message.wants_snapshot = self.room.blocks_wal(self.shard)
-        response.reject_for_space()
+        result = self.raft.out_answers[-1].message
+        if result.success:
+            result.success = False
+            result.index = 0
+            result.out_of_space = True
 
     def _shorten(self, append: ShardAppend) -> bool:
         """Remove the new entries for which the node has no space. Return True if there were any."""
@@ -378,7 +372,7 @@ class Replica:
         if self.room is None or not 0 <= known < len(append.entries) or append.term < self.raft.term:
             return False
         count = known + self.room.entries_to_take(
-            self.shard, append.entries[known:], append.commit - last_index
+            self.shard, append.entries[known:], append.commit - last_index, append.term
         )
         if count == len(append.entries):
             return False
@@ -392,6 +386,8 @@ class Replica:
             progress.context = gc.FollowerReport(result.eventual_floor, result.unplaced_life)
             # Watchers on the follower see an entry only after the follower learns that it is committed.
             progress.eager_commit = result.watched
+            if self.room is not None and result.success:
+                self.room.on_peer_room(sender, result.room_bytes)
         self.raft.on_append_result(sender, result, now)
 
     def on_eventual(self, batch: replication_pb2.EventualBatch, token: object, now: Seconds) -> None:
@@ -411,8 +407,9 @@ class Replica:
             # The leader must accept a write of any size, or that write would block its origin forever.
             writes = self.pending_writes.on_batch(batch, held, now, room_bytes, self.is_leader)
             if room is not None:
-                room.on_held(sum(write.growth_bytes for write in writes))
-            self._eventual_due.extend(writes)
+                room.on_admitted(sum(write.growth_bytes for write in writes))
+            for write in writes:
+                self._record(write)
             held = self.pending_writes.held(origin)
         answer = replication_pb2.EventualHeld(
             shard=self.shard,
@@ -728,6 +725,7 @@ class Replica:
     def _complete(self, result: ShardAppendResult) -> None:
         """Add the fields of an append response that Raft does not know."""
         result.applied = self.applied
+        result.room_bytes = 0 if self.room is None else self.room.reported_bytes
         result.watched = self.machine.events.is_watched
         result.eventual_floor = self.pending_writes.floor(self.machine.announced)
         result.unplaced_life = self.pending_writes.oldest_pending_incarnation()
@@ -763,13 +761,15 @@ class Replica:
         flush_bytes_max = self._flush_bytes(page_bytes) + (
             UNLIMITED if room is None else room.apply_room_bytes
         )
+        log_room_bytes = UNLIMITED if room is None else room.applied_room_bytes
         has_room = True
         for index in range(machine.applied + 1, last + 1):
             # Admission cannot bound a flush: it does not see a backlog, or the pages that deletes will copy.
-            has_room = self._flush_bytes(page_bytes) < flush_bytes_max
+            has_room = self._flush_bytes(page_bytes) < flush_bytes_max and log_room_bytes > 0
             if not has_room:
                 break
             entry = raft.log.entry(index)
+            log_room_bytes -= len(entry.data) + ENTRY_OVERHEAD_BYTES
             try:
                 self._apply_entry(entry)
             except CorruptRow as damaged:
@@ -778,6 +778,7 @@ class Replica:
             if budget.left <= 0:
                 break
         if room is not None:
+            room.applied_room_bytes = log_room_bytes
             room.apply_room_bytes = flush_bytes_max - self._flush_bytes(page_bytes)
         self.staleness_tracker.on_applied(self.applied)
         self._update_lease_time_estimate()

@@ -57,11 +57,6 @@ class Sequencer:
         """Record that the oldest entry in flight has been applied."""
         del self._in_flight[:1]
 
-    @property
-    def in_flight_bytes(self) -> int:
-        """An upper estimate of the size of the entries in flight."""
-        return int(sum(self._in_flight) * limits.SEQUENCE_ENTRY_SIZE_BYTES_MAX)
-
     def next(self, now: Seconds, room: Room | None = None, is_urgent: bool = False) -> list[Write]:
         """Return the writes of the next entry, or none if no entry is due or `room` has no space for one.
 
@@ -75,8 +70,10 @@ class Sequencer:
         waiting = self._machine.eventual.blocked
         if now < self.due and not is_urgent:
             return []
+        log_bytes = UNLIMITED if room is None else room.bytes_to_propose()
         if (
-            sum(self._in_flight) + 1 > limits.SEQUENCE_ENTRIES_IN_FLIGHT_MAX
+            log_bytes <= 0
+            or sum(self._in_flight) + 1 > limits.SEQUENCE_ENTRIES_IN_FLIGHT_MAX
             or len(waiting) >= limits.TRANSACTION_WAITING_EVENTUAL_MAX
             or waiting.size_bytes >= limits.TRANSACTION_WAITING_EVENTUAL_SIZE_BYTES_MAX
             or waiting.work >= rules.ENTRY_WORK_MAX
@@ -87,7 +84,7 @@ class Sequencer:
         writes = self._pending.next_to_sequence(
             self._machine.eventual.sequenced,
             limits.SEQUENCE_ENTRY_WRITES_MAX,
-            limits.SEQUENCE_ENTRY_SIZE_BYTES_MAX,
+            min(limits.SEQUENCE_ENTRY_SIZE_BYTES_MAX, log_bytes),
             room_bytes,
             self._work_of,
             now,

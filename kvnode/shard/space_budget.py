@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from enum import Enum
-from typing import Protocol
+from typing import Final, Protocol
 
 from kvnode.codec.messages import LogEntry
-from kvnode.types import Shard
+from kvnode.types import NodeName, Shard, Term
+
+ENTRY_OVERHEAD_BYTES: Final = 224
+"""The approximate memory of an unflushed entry's objects, without its data."""
 
 
 class Growth(Enum):
@@ -20,21 +23,26 @@ class Growth(Enum):
     FREES = "frees"
     """The write deletes a key that exists. Its `SpaceAllowance` limits what it stores in the key's place."""
     ESSENTIAL = "essential"
-    """The write completes earlier work or keeps the cluster running. It is accepted while the WAL has space.
-    """
+    """The write completes earlier work or keeps the cluster running. A full node accepts it."""
 
 
 class Room(Protocol):
-    """Limits what a node takes from its peers, logs and applies. `runtime.space` implements it."""
+    """Limits what a node takes from its peers, logs and applies. `space.accounting` implements it."""
 
     apply_room_bytes: int
     """The bytes by which applying entries may still enlarge the next flush. Replicas subtract from it."""
+    applied_room_bytes: int
+    """The size of the entries that may still be applied before a flush ends. Replicas subtract from it."""
+    reported_bytes: int
+    """The `room_bytes` for append responses."""
     page_bytes: int
     """The bytes that a flush needs for each changed row, because it copies the row's page."""
 
-    def blocks_wal(self, shard: Shard) -> bool: ...
-    def entries_to_take(self, shard: Shard, entries: list[LogEntry], committed: int) -> int: ...
+    def on_peer_room(self, peer: NodeName, reported_bytes: int) -> None: ...
+    def entries_to_take(self, shard: Shard, entries: list[LogEntry], committed: int, term: Term) -> int: ...
     def bytes_to_hold(self, shard: Shard) -> int: ...
-    def on_held(self, size_bytes: int) -> None: ...
+    def on_admitted(self, size_bytes: int) -> None: ...
+    def on_recorded(self, size_bytes: int) -> None: ...
     def bytes_to_sequence(self, shard: Shard) -> int: ...
+    def bytes_to_propose(self) -> int: ...
     def on_sequenced(self, shard: Shard, size_bytes: int) -> None: ...

@@ -164,6 +164,6 @@ def _segment_version(disk: Disk, name: str) -> int:
     size_bytes = frame.HEADER_SIZE_BYTES + _SEGMENT_VERSION.size
     head = disk.read(name, 0, size_bytes)
     header = frame.read_header(head, 0)
-    if header is None or header.kind != frame.SEGMENT or len(head) < size_bytes:
+    if header is None or header.kind == frame.BATCH or len(head) < size_bytes:
         return 0
     return int(_SEGMENT_VERSION.unpack_from(head, frame.HEADER_SIZE_BYTES)[0])

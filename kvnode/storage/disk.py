@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import mmap
 import os
 from collections.abc import Callable
 from contextlib import suppress
@@ -33,6 +34,10 @@ T = TypeVar("T")
 
 SECTOR_SIZE_BYTES: Final = 512
 """The smallest unit that disks write atomically. Disks with larger sectors also satisfy the model."""
+BLOCK_SIZE_BYTES: Final = 4096
+"""A write of whole blocks needs no read of their old contents, and is aligned for direct I/O."""
+_BUFFER_SIZE_BYTES: Final = 1024 * 1024
+"""The aligned buffer for direct I/O. Larger writes gain nothing from it, and use the page cache."""
 BALLAST_NAME = "ballast"
 RETAINED_PREFIX: Final = "log-retained-"
 """The prefix of the WAL segments that only lagging followers need. Any thread may delete them at any time."""
@@ -89,6 +94,9 @@ class Disk(Protocol):
     `OutOfSpace` on a full disk. Listing or measuring files, and opening one to read it, can raise `OSError`.
     """
 
+    block_size_bytes: int
+    """The multiple of `SECTOR_SIZE_BYTES` in which `write_durably` is fastest."""
+
     def names(self) -> list[str]:
         """Return the names of the files, sorted."""
 
@@ -103,14 +111,17 @@ class Disk(Protocol):
 
         The new length is durable, but a new file's name is not until `sync_directory`. Raises `OutOfSpace`
         without changing anything, but only after `release_retained` has not helped. `ignore_quota` is for
-        space that `runtime.space` has already granted.
+        the WAL, whose size the quota already includes.
         """
 
-    def write(self, name: str, offset: int, data: bytes) -> None:
+    def write(self, name: str, offset: int, data: bytes | bytearray) -> None:
         """Write within the preallocated space. The data is not durable until `sync`."""
 
     def sync(self, name: str) -> None:
         """Make the file's data durable (fdatasync)."""
+
+    def write_durably(self, name: str, offset: int, data: bytes | bytearray) -> None:
+        """Write within the preallocated space, and make that data durable. Only one thread may call this."""
 
     def sync_directory(self) -> None:
         """Make file creations, renames and removals durable."""
@@ -182,7 +193,11 @@ class RealDisk:
         """The quota, which may be changed at any time."""
         self._ballast_size_bytes = ballast_size_bytes
         self._failed: str | None = None
+        self.block_size_bytes = BLOCK_SIZE_BYTES
         self._fds: dict[str, int] = {}
+        self._direct_fds: dict[str, int] = {}
+        self._has_direct_io = True
+        self._buffer = memoryview(mmap.mmap(-1, _BUFFER_SIZE_BYTES))
         os.makedirs(self._path, exist_ok=True)
         self._directory_fd = os.open(self._path, os.O_RDONLY | os.O_DIRECTORY)
         # Preallocated space and the reuse of free pages would not survive a full disk otherwise.
@@ -259,7 +274,7 @@ class RealDisk:
         except OSError as error:
             raise self._fail(f"cannot release the space of {self._path_of(name)}", error) from error
 
-    def write(self, name: str, offset: int, data: bytes) -> None:
+    def write(self, name: str, offset: int, data: bytes | bytearray) -> None:
         self._check()
         try:
             fd = self._open(name)
@@ -275,6 +290,27 @@ class RealDisk:
             portable.sync_data(self._open(name))
         except OSError as error:
             raise self._fail(f"cannot sync {self._path_of(name)}", error) from error
+
+    def write_durably(self, name: str, offset: int, data: bytes | bytearray) -> None:
+        self._check()
+        is_suitable = len(data) <= _BUFFER_SIZE_BYTES and not (offset | len(data)) % BLOCK_SIZE_BYTES
+        if not (is_suitable and self._has_direct_io and self._write_directly(name, offset, data)):
+            self.write(name, offset, data)
+            self.sync(name)
+
+    def _write_directly(self, name: str, offset: int, data: bytes | bytearray) -> bool:
+        """Write and sync with one system call. Return False if the file system cannot do that."""
+        try:
+            if name not in self._direct_fds:
+                self._direct_fds[name] = portable.open_direct(name, self._directory_fd)
+            aligned = self._buffer[: len(data)]
+            aligned[:] = data
+            return os.pwrite(self._direct_fds[name], aligned, offset) == len(data)
+        except OSError as error:
+            if error.errno not in (errno.EINVAL, errno.ENOTSUP):
+                raise self._fail(f"cannot write {self._path_of(name)}", error) from error
+            self._has_direct_io = False
+            return False
 
     def sync_directory(self) -> None:
         self._check()
@@ -293,8 +329,9 @@ class RealDisk:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
                 raise OutOfSpace(f"{message}: {error.strerror}") from error
             raise self._fail(message, error) from error
-        if (fd := self._fds.pop(name, None)) is not None:
-            self._fds[new_name] = fd
+        for fds in (self._fds, self._direct_fds):
+            if (fd := fds.pop(name, None)) is not None:
+                fds[new_name] = fd
 
     def remove(self, name: str) -> None:
         self._check()
@@ -307,12 +344,13 @@ class RealDisk:
             raise self._fail(f"cannot remove {self._path_of(name)}", error) from error
 
     def close(self, name: str) -> None:
-        if (fd := self._fds.pop(name, None)) is not None:
-            os.close(fd)
+        for fds in (self._fds, self._direct_fds):
+            if (fd := fds.pop(name, None)) is not None:
+                os.close(fd)
 
     def close_all(self) -> None:
         """Close every file and the directory. The object cannot be used afterwards."""
-        for name in list(self._fds):
+        for name in [*self._fds, *self._direct_fds]:
             self.close(name)
         if self._directory_fd >= 0:
             os.close(self._directory_fd)
@@ -394,10 +432,13 @@ class ReadOnlyDisk(RealDisk):
     def preallocate(self, name: str, size_bytes: int, ignore_quota: bool = False) -> None:
         pass
 
-    def write(self, name: str, offset: int, data: bytes) -> None:
+    def write(self, name: str, offset: int, data: bytes | bytearray) -> None:
         pass
 
     def sync(self, name: str) -> None:
+        pass
+
+    def write_durably(self, name: str, offset: int, data: bytes | bytearray) -> None:
         pass
 
     def sync_directory(self) -> None:

@@ -9,7 +9,7 @@ The first byte of a record is its type. All integers are little-endian.
 
 Within a frame, each record is preceded by its length (u32). Checksums belong to the frame, not the record.
 
-Every node encodes each entry once and decodes it again on a restart, so `encode_into` and `decode_all` inline
+Every node encodes each entry once and decodes it again on a restart, so `encode_all` and `decode_all` inline
 the common record types.
 """
 
@@ -113,8 +113,15 @@ def _decode(body: bytes) -> Record:
     raise Corrupt(f"unknown WAL record type {tag}; a newer release may have written it")
 
 
-def encode_into(parts: list[bytes], records: Iterable[Record]) -> int:
-    """Append the length-prefixed records to `parts`, and return their size in bytes."""
+def encoded_size(record: Record) -> int:
+    """Return the number of bytes that `encode_all` writes for the record."""
+    if isinstance(record, EntryRecord):
+        return 24 + len(record.data)
+    return 7 + len(record.data) if isinstance(record, EventualRecord) else 4 + len(encode(record))
+
+
+def encode_all(records: Iterable[Record]) -> bytes:
+    """Encode the records, each with its length."""
     out = BytesWriter()
     for record in records:
         if isinstance(record, EntryRecord):
@@ -130,12 +137,11 @@ def encode_into(parts: list[bytes], records: Iterable[Record]) -> int:
             body = encode(record)
             write_i32_le(out, len(body))
             out.write(body)
-    parts.append(out.getvalue())
-    return len(out)
+    return out.getvalue()
 
 
 def decode_all(data: bytes, offset: int, end: int) -> list[Record]:
-    """Decode the records that `encode_into` wrote to `data[offset:end]`. Raises `Corrupt`."""
+    """Decode the records that `encode_all` wrote to `data[offset:end]`. Raises `Corrupt`."""
     records: list[Record] = []
     append = records.append
     length_of = _LENGTH.unpack_from

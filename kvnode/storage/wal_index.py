@@ -15,7 +15,6 @@ Invariant 35: an entry that is served from the WAL is exactly the committed entr
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvnode.errors import Corrupt
@@ -106,15 +105,6 @@ class ShardIndex:
             self._last_term = record.term
         self.last_index = index
 
-    def durable_prefix(self, entries: Sequence[Entry]) -> Sequence[Entry]:
-        """Return the consecutive `entries` up to the WAL's last one, or none if they do not include it.
-
-        By Log Matching (Ongaro 2014, section 3.5), writing the result again does not change the WAL's log.
-        """
-        count = self.last_index - entries[0].index + 1 if entries else 0
-        is_included = 0 < count <= len(entries) and entries[count - 1].term == self._last_term
-        return entries[:count] if is_included else []
-
     def forget_before(self, segment: int) -> None:
         """Drop the checkpoints of the segments before this one, because they have been deleted."""
         self._checkpoints = [each for each in self._checkpoints if each.block.segment >= segment]
@@ -161,6 +151,7 @@ def read_block(disk: Disk, block: Block, spans: list[Span]) -> list[list[Entry]]
     name = segment_name(block.segment)
     try:
         data = disk.read(name, block.start, size_bytes)
+        disk.size(name)  # The file may have been freed and reused during the read.
     except FileNotFoundError:
         name = retained_name(block.segment)
         data = disk.read(name, block.start, size_bytes)
@@ -168,11 +159,10 @@ def read_block(disk: Disk, block: Block, spans: list[Span]) -> list[list[Entry]]
     offset = 0
     while offset < size_bytes:
         header = frame.read_header(data, offset)
-        if header is None or not frame.payload_is_intact(data, offset, header):
+        payload = None if header is None else frame.read_payload(data, offset, header)
+        if header is None or payload is None:
             raise Corrupt(f"WAL segment {name} is corrupt at byte {block.start + offset}", file=name)
-        payload = offset + frame.HEADER_SIZE_BYTES
-        end = payload + header.payload_size_bytes if header.kind == frame.BATCH else payload
-        for record in records.decode_all(data, payload, end):
+        for record in records.decode_all(payload, header.records_offset, header.payload_size_bytes):
             if isinstance(record, EntryRecord) and record.kind != SNAPSHOT_MARK and record.shard in by_shard:
                 by_shard[record.shard].append(record)
         offset += header.frame_size_bytes

@@ -25,7 +25,11 @@ from kvctl.playground.cluster import Playground, free_base_port
 
 SHARDS = 2
 DAY_S = 86_400
-SETTINGS = {"storage.segment_size_bytes": 1 << 20, "storage.ballast_size_bytes": 0}
+SETTINGS = {
+    "storage.segment_size_bytes": 1 << 20,
+    "storage.log_size_bytes": 1 << 20,
+    "storage.ballast_size_bytes": 0,
+}
 PENDING = (b"pending/flushed", b"pending/logged")
 """The keys of two eventual writes that only n1 has. Each has its key as its value."""
 ALL_KEYS = {"key": "AA==", "range_end": "AA=="}

@@ -1,8 +1,7 @@
 """Fuzz tests of WAL recovery from corrupt files.
 
 Recovery must return everything that was written, drop only a torn last frame, or report where the WAL is
-corrupt. `may_be_torn` states which corruption is indistinguishable from a torn write, as follows from
-`kvnode.storage.frame`. Every bit of a small WAL is tested.
+corrupt. Every bit of a small WAL is tested.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from kvnode.errors import Corrupt
 from kvnode.storage import frame, records
 from kvnode.storage.disk import SECTOR_SIZE_BYTES
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, NodeRecord, Record
-from kvnode.storage.wal import SPARE_NAME, Wal
+from kvnode.storage.wal import Wal
 from tests.sim.disk import SimulatedDisk
 from tests.support.hypothesis_profile import FACTOR, fuzz
 
@@ -39,7 +38,7 @@ def written(log_id: int = 1, batches: Sequence[Sequence[Record]] = BATCHES) -> d
     assert not list(log.recover())
     for batch in batches:
         log.write(batch)
-    return {name: disk.read(name) for name in disk.names() if name != SPARE_NAME}
+    return {name: disk.read(name) for name in disk.names()}
 
 
 FILES = written()
@@ -101,20 +100,6 @@ def last_frame() -> tuple[int, int]:
         offset = end
 
 
-def may_be_torn(bit: int) -> bool:
-    """Return whether flipping this bit of the last segment is indistinguishable from a torn write.
-
-    That is the case if the bit is in the last frame and is the only set bit of its sector, because the sector
-    then looks unwritten.
-    """
-    begin, end = last_frame()
-    at = bit // 8
-    if not begin <= at < end:
-        return False
-    sector = FILES[LAST_NAME][at - at % SECTOR_SIZE_BYTES :][:SECTOR_SIZE_BYTES]
-    return sum(byte.bit_count() for byte in sector) == 1 and bool(FILES[LAST_NAME][at] >> bit % 8 & 1)
-
-
 def flipped(name: str, bit: int) -> dict[str, bytes]:
     """Return the files with one bit flipped."""
     data = bytearray(FILES[name])
@@ -124,28 +109,20 @@ def flipped(name: str, bit: int) -> dict[str, bytes]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(FILES))
-def test_wal_with_any_bit_flipped_is_corrupt_unless_it_looks_torn(name: str) -> None:
-    """Every written bit is flipped in turn, and a flip that looks torn may lose only the last frame.
+def test_wal_with_any_bit_flipped_is_corrupt(name: str) -> None:
+    """Every written bit is flipped in turn.
 
-    A sample of the bits after the written part is flipped too. Such a flip must be reported as corruption or,
-    in the last segment only, lose nothing.
+    A sample of the bits after the written part is flipped too. Such a flip must be reported as corruption or
+    lose nothing.
     """
-    torn = 0
     data = FILES[name]
-    end = frame.written_end(data)
+    end = len(data.rstrip(b"\0"))
     for bit in range(end * 8):
         outcome = recovered(flipped(name, bit))
-        if name == LAST_NAME and may_be_torn(bit):
-            assert outcome == len(BATCHES) - 1, f"bit {bit}: {outcome}"
-            torn += 1
-        else:
-            assert isinstance(outcome, Corrupt), f"bit {bit} of {name} went unnoticed: {outcome} batches"
-    assert torn == (name == LAST_NAME), "the test data should have exactly one sector with a single set bit"
+        assert isinstance(outcome, Corrupt), f"bit {bit} of {name} went unnoticed: {outcome} batches"
     for bit in range(end * 8, len(data) * 8, 41):
         outcome = recovered(flipped(name, bit))
-        assert isinstance(outcome, Corrupt) or (outcome == len(BATCHES) and name == LAST_NAME), (
-            f"bit {bit}: {outcome}"
-        )
+        assert isinstance(outcome, Corrupt) or outcome == len(BATCHES), f"bit {bit}: {outcome}"
 
 
 @st.composite
@@ -230,9 +207,7 @@ def test_arbitrary_record_bytes_round_trip_or_raise_corrupt(data: bytes, offset:
             found = records.decode_all(payload, start, len(payload))
         except Corrupt:
             continue
-        parts: list[bytes] = []
-        records.encode_into(parts, found)
-        assert b"".join(parts) == payload[start:]
+        assert records.encode_all(found) == payload[start:]
 
 
 @given(data=st.binary(max_size=4096), prefix=st.sampled_from((b"", frame.MAGIC)))

@@ -11,6 +11,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
+from unittest.mock import patch
 
 from kvapi.v1 import kv_pb2_grpc
 from kvclient import AsyncClient
@@ -46,10 +47,17 @@ class SimulatedCluster(DefaultWorld):
 
     wal_retention_bytes = 0
     """With 0, a follower that misses a flush gets a snapshot."""
+    log_size_bytes = 24 << 20
 
     def _random_config(self, nodes: int, shards: int, replication_factor: int) -> Config:
         config = super()._random_config(nodes, shards, replication_factor)
-        storage = config.storage.model_copy(update={"segment_size_bytes": 1 << 20, "ballast_size_bytes": 0})
+        storage = config.storage.model_copy(
+            update={
+                "segment_size_bytes": 1 << 20,
+                "log_size_bytes": self.log_size_bytes,
+                "ballast_size_bytes": 0,
+            }
+        )
         election = config.election.model_copy(update={"rebalance_after_ms": 0})
         replication = Replication(entries_retained=1, wal_retention_bytes=self.wal_retention_bytes)
         update = {"replication": replication, "election": election, "storage": storage}
@@ -140,7 +148,7 @@ def simulated_cluster(nodes: int = 3, shards: int = 1) -> Iterator[SimulatedClus
 
 
 def on_simulated_cluster(
-    nodes: int = 3, shards: int = 1
+    nodes: int = 3, shards: int = 1, log_size_bytes: int = SimulatedCluster.log_size_bytes
 ) -> Callable[[Callable[..., Awaitable[None]]], Callable[..., None]]:
     """Turn a coroutine function into a test. Its first two parameters receive a cluster and a client."""
 
@@ -151,7 +159,10 @@ def on_simulated_cluster(
                 async with await cluster.client() as kv:
                     await test(cluster, kv, **fixtures)
 
-            with simulated_cluster(nodes, shards) as cluster:
+            with (
+                patch.object(SimulatedCluster, "log_size_bytes", log_size_bytes),
+                simulated_cluster(nodes, shards) as cluster,
+            ):
                 cluster.loop.run_until_complete(main())
 
         del in_virtual_time.__wrapped__
@@ -161,3 +172,7 @@ def on_simulated_cluster(
         return in_virtual_time
 
     return decorate
+
+
+on_small_cluster = functools.partial(on_simulated_cluster, log_size_bytes=384 * 1024)
+"""The same decorator for nodes that need a store of only 3 MiB."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
-from kvnode.runtime.flusher import NODE_ROWS
+from kvnode.storage.live_records import NODE_ROWS
 from kvnode.types import NodeName, Shard
 
 from .durable import DurableNode

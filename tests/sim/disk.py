@@ -52,6 +52,7 @@ class SimulatedDisk:
 
     def __init__(self, rng: random.Random, capacity_bytes: int = 2**40, ballast_size_bytes: int = 0) -> None:
         self.capacity_bytes = capacity_bytes
+        self.block_size_bytes = SECTOR_SIZE_BYTES
         self.writes = 0
         self.syncs = 0
         self.on_sync: Callable[[str], None] | None = None
@@ -97,7 +98,8 @@ class SimulatedDisk:
             self._directory_changes.append((name, "", file))
         file.size = file.durable_size = size_bytes
 
-    def write(self, name: str, offset: int, data: bytes) -> None:
+    def write(self, name: str, offset: int, data: bytes | bytearray) -> None:
+        data = bytes(data)
         self._check()
         file = self._file(name)
         invariant(offset + len(data) <= file.size, f"{name}: a write beyond what was preallocated")
@@ -121,6 +123,10 @@ class SimulatedDisk:
         for offset, data in file.pending:
             _overwrite(file.durable, offset, data)
         file.pending.clear()
+
+    def write_durably(self, name: str, offset: int, data: bytes | bytearray) -> None:
+        self.write(name, offset, data)
+        self.sync(name)
 
     def sync_directory(self) -> None:
         self._check()

@@ -151,6 +151,11 @@ class InvariantChecker:
             write(records)
             if records and sim.disk._failed is not None:
                 self._world.violate("a log write fails if its sync fails", f"{sim.name}: {sim.disk._failed}")
+            if (size_bytes := node.core.wal.allocated_bytes) > node.core.layout.wal_bytes:
+                self._world.violate(
+                    "the WAL has a fixed size",
+                    f"{sim.name}: {size_bytes} bytes, {node.core.wal.live_bytes} live",
+                )
             self.raft_invariants.check_records(sim, records)
             sim.durable.on_written(records)
             self._marks.update(

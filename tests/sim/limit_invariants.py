@@ -80,7 +80,6 @@ class NodeQueues:
     """The queues that all shards of a node share. They are read at every step, so their owners are kept."""
 
     def __init__(self, node: Node) -> None:
-        self._replicas = node.replicas
         self._router = node.serving.router
         self._coordinators = node.serving.two_phase.coordinators
         self._pushes = node.serving.two_phase.pushes
@@ -89,15 +88,8 @@ class NodeQueues:
 
     def read(self) -> list[Queue]:
         """Return the current sizes and limits."""
-        size = 0
-        for replica in self._replicas.values():
-            if replica.proposals.by_index:
-                for proposal in replica.proposals.by_index.values():
-                    if not isinstance(proposal.token, INTERNAL_TOKENS):
-                        size += proposal.size_bytes
         forwards_max = with_reserves(limits.FORWARDS_IN_FLIGHT_MAX)
         queues = [
-            ("bytes of proposals", size, limits.PROPOSED_SIZE_BYTES_MAX),
             ("forwards", self._router.forwards_in_flight, forwards_max),
             ("requests waiting for a leader", self._router.leader_waits, forwards_max),
             ("coordinated transactions", self._coordinators.running, limits.TRANSACTIONS_COORDINATED_MAX),
@@ -123,7 +115,6 @@ def nonempty_queues(node: Node) -> Iterator[str]:
         where = f"in shard {shard}"
         counts = {
             "proposals": len(replica.proposals),
-            "bytes of proposals": replica.proposals.size_bytes,
             "strong reads": len(replica.raft.reads),
             "waits for an index": len(waits._for_applied),
             "waits for a change": len(waits._for_change),
@@ -147,8 +138,6 @@ def nonempty_queues(node: Node) -> Iterator[str]:
         yield from (f"{count} {what} {where}" for what, count in counts.items() if count)
     if node.serving.watches.count:
         yield f"{node.serving.watches.count} watches"
-    if node.core.replica_set.proposal_bytes.total:
-        yield f"{node.core.replica_set.proposal_bytes.total} bytes of proposals in the node's total"
     yield from (f"{count} {what}" for what, count in request_state(node).items() if count)
 
 

@@ -16,7 +16,7 @@ from kvnode.api import large_requests
 from kvnode.api.auth.interceptor import AuthInterceptor
 from kvnode.api.peer_service import PeerService
 from kvnode.environment import Environment
-from kvnode.errors import Corrupt, KvnodeError, NotAMember, StaleDataDir, WrongCluster
+from kvnode.errors import Corrupt, KvnodeError, NotAMember, StaleDataDir, UnusableDirectory, WrongCluster
 from kvnode.invariant import InvariantViolated
 from kvnode.membership.bootstrap import Bootstrapper, NoCluster
 from kvnode.node import Node
@@ -29,12 +29,14 @@ from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.row_layout import META
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.superseded import parse_operation_id
+from kvnode.space.capacity import layout_of
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.store import Row
 from kvnode.types import NodeName, Shard
 from tests.support.cluster_map import bootstrap_map
 from tests.support.memory_store import MemoryStore
 from tests.support.node_services import serve
+from tests.support.page_model import PageModel
 from tests.support.snapshot_rows import checked
 
 from .disk import SimulatedDisk
@@ -128,7 +130,12 @@ class SimNode:
         self.world.crash_points.watch_store(self)
 
     def limit_disk(self, capacity_bytes: int) -> None:
-        """Make the WAL and the store share a disk of this size."""
+        """Leave this size to the store, the ballast and two segments, whatever the rest of the WAL takes."""
+        layout = layout_of(self.world.config.storage, 0)
+        capacity_bytes += layout.wal_bytes - 2 * layout.segment_bytes
+        if self.store.pages is None:
+            # Pages shrink with the other sizes of a run.
+            self.store.pages = PageModel(min(4096, layout.log_bytes // 96), self.store.size_bytes)
         self.disk_size_bytes = capacity_bytes
         self.disk.capacity_bytes = capacity_bytes
         self.disk.store_bytes = lambda: self.store.size_bytes
@@ -233,9 +240,17 @@ class SimNode:
         except NoCluster as new:
             self._bootstrap(environment, new.uid)
             return
-        except (PowerCut, DiskFailed, OutOfSpace, WrongCluster, Corrupt, InvariantViolated) as error:
+        except (
+            PowerCut,
+            DiskFailed,
+            OutOfSpace,
+            UnusableDirectory,
+            WrongCluster,
+            Corrupt,
+            InvariantViolated,
+        ) as error:
             # An injected failure can wait for the first write of a node that joins after the healing.
-            if isinstance(error, (OutOfSpace, DiskFailed)):
+            if isinstance(error, (OutOfSpace, DiskFailed)) or "is too small" in str(error):
                 world.outside(0.5, self.start)
             elif isinstance(error, Corrupt) and self.damage:
                 world.counts["corruption detected"] += 1

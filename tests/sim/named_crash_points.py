@@ -98,6 +98,7 @@ DISK_OPERATIONS = (
     "sync log-spare",
     "sync log",
     "rename log-spare",
+    "rename log",
     "remove log",
     "remove log-spare",
     "preallocate FORMAT.new",
@@ -260,7 +261,7 @@ class CrashPoints:
     def _on_disk(
         self, sim: SimNode, operation: str, function: Callable[..., Any], file: str, *args: Any
     ) -> Any:
-        kind = file if file == "log-spare" else file.split("-")[0]
+        kind = "log-spare" if file.startswith("log-spare") else file.split("-")[0]
         return self.around(sim, f"{operation} {kind}", function)(file, *args)
 
     def watch_store(self, sim: SimNode) -> None:

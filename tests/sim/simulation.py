@@ -561,7 +561,7 @@ class Simulation:
                 kept_from = log.last_index if floor is None else min(floor, log.last_index)
                 if kept_from - log.offset > config.replication.entries_retained + 50:
                     return f"{sim.name}, shard {shard}: {log.last_index - log.offset} entries"
-            bound = 4 * (config.storage.memtable_size_bytes + config.storage.segment_size_bytes) + 256 * 1024
+            bound = 2 * (config.storage.log_size_bytes + config.storage.segment_size_bytes)
             if sim.node.core.wal.size_bytes > bound:
                 return f"{sim.name}: {sim.node.core.wal.size_bytes} bytes of at most {bound}"
             # The entries that a lost member lacks are retained until it is replaced.

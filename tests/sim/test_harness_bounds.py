@@ -15,7 +15,7 @@ from kvnode.protocol.raft.configuration import Configuration
 from kvnode.protocol.raft.progress import Mode
 from kvnode.protocol.raft.role import Role
 from kvnode.runtime.deadlines import Deadlines
-from kvnode.shard.proposals import ProposalBytes, Proposals
+from kvnode.shard.proposals import Proposals
 from kvnode.shard.replica import Replica
 from kvnode.transactions.pushes import Pushes
 from kvnode.types import Txn
@@ -68,7 +68,7 @@ class FakeWorld:
         )
         machine = SimpleNamespace(transactions=SimpleNamespace(prepared=self.prepared))
         replica = SimpleNamespace(
-            shard=0, raft=raft, takes_proposals=True, machine=machine, proposals=Proposals(ProposalBytes())
+            shard=0, raft=raft, takes_proposals=True, machine=machine, proposals=Proposals()
         )
         worker = SimpleNamespace(_hung=False)
         return SimpleNamespace(
@@ -136,16 +136,13 @@ def test_response_after_its_deadline_is_detected(late: float, resumed_at: float,
 def test_every_node_queue_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     """With all limits at zero, each non-empty queue is a violation."""
     for name in (
-        "PROPOSED_SIZE_BYTES_MAX",
         "FORWARDS_IN_FLIGHT_MAX",
         "TRANSACTIONS_COORDINATED_MAX",
         "APPENDS_IN_FLIGHT_MAX",
     ):
         monkeypatch.setattr(limits, name, 0)
-    waiting = {1: SimpleNamespace(token=object(), size_bytes=3)}
     node: Any = SimpleNamespace(
         config=SimpleNamespace(cluster=SimpleNamespace(shards=1)),
-        replicas={0: SimpleNamespace(proposals=SimpleNamespace(by_index=waiting))},
         serving=SimpleNamespace(
             router=SimpleNamespace(forwards_in_flight=1, leader_waits=1),
             two_phase=SimpleNamespace(
@@ -158,7 +155,7 @@ def test_every_node_queue_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     )
     world = FakeWorld()
     LimitInvariants(world).check(world.nodes["n1"], None, NodeQueues(node).read())  # type: ignore[arg-type]
-    assert len(world.rules) == len(list(NodeQueues(node).read())) == 6
+    assert len(world.rules) == len(list(NodeQueues(node).read())) == 5
 
 
 # ---- Locks ----
@@ -218,7 +215,7 @@ def test_lock_age_counts_from_when_the_leaders_reconnected() -> None:
             raft=raft,
             takes_proposals=True,
             machine=empty_machine,
-            proposals=Proposals(ProposalBytes()),
+            proposals=Proposals(),
         )
     age = LockAge(world)  # type: ignore[arg-type]
     world.prepared[Txn(1, b"a")] = SimpleNamespace(command=SimpleNamespace(anchor=1, participants=[0, 1]))

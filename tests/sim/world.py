@@ -133,6 +133,7 @@ class World:
             update={
                 "segment_size_bytes": rng.choice((8, 16, 64)) * KIB,
                 "memtable_size_bytes": rng.choice((8, 16, 64, 256)) * KIB,
+                "log_size_bytes": self.loop.random("log size").choice((48, 96, 192)) * KIB,
                 "flush_interval_s": rng.choice((0.5, 2.0, 5.0)),
             }
         )

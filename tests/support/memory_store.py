@@ -16,6 +16,7 @@ from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.store import StoreUsage
 from kvnode.storage.store_copy import Pace
 from kvnode.types import LOCAL_PREFIX, Extent, Shard, Span, Tree
+from tests.support.page_model import PageModel
 
 
 class _CorruptValue(bytes):
@@ -47,6 +48,8 @@ class MemoryStore:
         self.size_bytes_max = size_bytes_max
         self.free_bytes: Callable[[], int] = lambda: 2**40
         """Returns the free space of the simulated disk that the store shares with the WAL."""
+        self.pages: PageModel | None = None
+        """The model of the file. It costs time, so a store on an unlimited disk has none."""
         self.commits = 0
         self.refused_commits = 0
         """The transactions that did not fit."""
@@ -121,6 +124,10 @@ class MemoryStore:
                     values[key] = value
                     written_bytes += len(key) + len(value)
             changed[shard] = _Rows(values)
+        if self.pages is not None:
+            written_bytes = sum(
+                self.pages.written_bytes(self._values(s), new.values) for s, new in changed.items()
+            )
         self._install(changed, written_bytes)
 
     def stage(self, shard: Shard, rows: Iterable[tuple[bytes, bytes]]) -> None:
@@ -211,11 +218,12 @@ class MemoryStore:
 
     @property
     def size_bytes(self) -> int:
-        return self._size_bytes
+        return max(self._size_bytes, self.pages.file_bytes if self.pages else 0)
 
     def usage(self) -> StoreUsage:
         inactive_bytes = min(self._size_bytes, sum(self._inactive_bytes.values()))
-        return StoreUsage(self._size_bytes, self._size_bytes, inactive_bytes=inactive_bytes)
+        page_bytes = self.pages.page_bytes if self.pages else 0
+        return StoreUsage(self.size_bytes, self._size_bytes, page_bytes, inactive_bytes=inactive_bytes)
 
     @property
     def may_be_sparse(self) -> bool:
@@ -228,6 +236,8 @@ class MemoryStore:
         pass
 
     def compact(self, size_bytes: int, pace: Pace) -> int | None:
+        if self.pages is not None:
+            self.pages = PageModel(self.pages.page_bytes, self._size_bytes)
         return None
 
     def discard_compaction(self) -> None:
@@ -259,21 +269,28 @@ class MemoryStore:
             raise DiskFailed(self._failed)
         size_bytes = sum(_size_of(rows.values) for rows in {**self._shards, **changed}.values())
         peak_bytes = max(size_bytes, self._size_bytes + written_bytes)
+        freed_bytes = peak_bytes - size_bytes
+        if self.pages is not None:
+            peak_bytes += self.pages.held_bytes
+            self.pages.held_bytes = 0  # `LmdbStore` follows a failed transaction with an empty one.
         if peak_bytes > self.size_bytes_max:
             self.refused_commits += 1
             raise OutOfSpace(
                 f"{peak_bytes} bytes would exceed the store's {self.size_bytes_max} bytes; "
                 "nothing was changed"
             )
-        if peak_bytes - self._size_bytes > self.free_bytes():
+        if peak_bytes - self.size_bytes > self.free_bytes():
             self.refused_commits += 1
-            raise OutOfSpace(f"no space for {peak_bytes - self._size_bytes} more bytes; nothing was changed")
+            raise OutOfSpace(f"no space for {peak_bytes - self.size_bytes} more bytes; nothing was changed")
         if self._fails_next_commit:
             self._unknown = changed
             self._failed = "cannot commit to the store: injected"
             raise DiskFailed(self._failed)
         self._shards.update(changed)
         self._size_bytes = size_bytes
+        if self.pages is not None:
+            self.pages.file_bytes = max(self.pages.file_bytes, peak_bytes)
+            self.pages.held_bytes = freed_bytes
         self.commits += 1
 
 

@@ -22,7 +22,6 @@ from kvnode.protocol.raft.messages import OutgoingResponse
 from kvnode.protocol.raft.role import Role
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK, replay
 from kvnode.shard.pending_rows import LOCAL, encode_rows
-from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.ready import DurablePosition, Ready, Reply
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import META
@@ -172,7 +171,6 @@ class PureCluster:
             rng=self.rng,
             clock=lambda: node.stamp(self.time),
             now=self.now(name),
-            proposal_bytes=ProposalBytes(),
             on_configured=lambda replica: None,
             monotonic=lambda: self.now(name),
         )

@@ -52,13 +52,12 @@ from kvnode.runtime.driver import Driver, Outbox
 from kvnode.runtime.incarnations import Incarnation, IncarnationTracker
 from kvnode.runtime.prefetch import Prefetcher
 from kvnode.runtime.request_context import RequestContext
-from kvnode.runtime.space import Space
 from kvnode.runtime.work_queue import WorkQueue
 from kvnode.shard.budget import WorkMeter
-from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
+from kvnode.space.accounting import Space
+from kvnode.space.capacity import layout_of
 from kvnode.storage.memtable import Table
-from kvnode.storage.wal import Wal
 from kvnode.transactions.two_phase_commit import TwoPhaseCommit
 from kvnode.types import HardState, Origin, Txn
 from tests.sim.disk import SimulatedDisk
@@ -79,11 +78,11 @@ class InstantLog:
         """Discard the batch."""
 
 
-def _ample_space(driver: Driver, proposal_bytes: ProposalBytes) -> Space:
+def _ample_space(driver: Driver) -> Space:
     """Return the space accounting of an empty disk, which no test fills."""
     disk = SimulatedDisk(random.Random(0))
     detector = FailureDetector("1", VOTERS, FailureDetectionSettings(), random.Random(0))
-    return Space("1", Storage(), disk, MemoryStore(), Wal(disk), driver, {}, detector, proposal_bytes)
+    return Space("1", layout_of(Storage(), 2**40), disk, MemoryStore(), driver, {}, detector)
 
 
 class InlineWorker:
@@ -203,17 +202,14 @@ class RouterHarness:
         self.answers_rounds = True
         self._stamp = 1 << 16
         self._round = 0
-        proposal_bytes = ProposalBytes()
-        self.replicas = {shard: self._replica(shard, proposal_bytes) for shard in range(shards)}
+        self.replicas = {shard: self._replica(shard) for shard in range(shards)}
         self.replica = self.replicas[0]
         worker: Any = InlineWorker(loop)
         log: Any = InstantLog()
         self.driver = make_driver(self.replicas, log, worker, loop, self._fatal, self)
         self.map = ShardMap(1, dict.fromkeys(VOTERS, "h:1"), (VOTERS,) * shards)
-        space = _ample_space(self.driver, proposal_bytes)
-        proposer = Proposer(
-            "1", self.driver, self._clock, self.map, self.replicas, space, proposal_bytes, lambda: False, {}
-        )
+        space = _ample_space(self.driver)
+        proposer = Proposer("1", self.driver, self._clock, self.map, self.replicas, space, lambda: False, {})
         self.deadlines = Deadlines(loop)
         transport: Any = self
         self.relay = Relay(transport, make_headers("1"), self.deadlines, loop, self._fetch_map)
@@ -287,7 +283,7 @@ class RouterHarness:
     async def _fetch_map(self, peer: str, epoch: int) -> None:
         raise AssertionError("the scripted peers have no newer map")
 
-    def _replica(self, shard: int, proposal_bytes: ProposalBytes) -> Replica:
+    def _replica(self, shard: int) -> Replica:
         return Replica(
             shard=shard,
             me=Origin("1", 1),
@@ -301,7 +297,6 @@ class RouterHarness:
             rng=random.Random(0),
             clock=self._clock,
             now=self.loop.time(),
-            proposal_bytes=proposal_bytes,
             on_configured=lambda replica: None,
         )
 

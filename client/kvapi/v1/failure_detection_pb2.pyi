@@ -38,22 +38,20 @@ class DelayReport(_message.Message):
     def __init__(self, disk_us: _Optional[int] = ..., event_loop_us: _Optional[int] = ..., network_us: _Optional[int] = ..., degraded: _Optional[str] = ..., recently_degraded: bool = ...) -> None: ...
 
 class SpaceReport(_message.Message):
-    __slots__ = ("used_bytes", "is_full", "is_stuck", "eventual_room_bytes", "allowance_bytes", "headroom_bytes", "archive_bytes_max")
+    __slots__ = ("used_bytes", "is_full", "is_stuck", "allowance_bytes", "archive_bytes_max", "room_bytes")
     USED_BYTES_FIELD_NUMBER: _ClassVar[int]
     IS_FULL_FIELD_NUMBER: _ClassVar[int]
     IS_STUCK_FIELD_NUMBER: _ClassVar[int]
-    EVENTUAL_ROOM_BYTES_FIELD_NUMBER: _ClassVar[int]
     ALLOWANCE_BYTES_FIELD_NUMBER: _ClassVar[int]
-    HEADROOM_BYTES_FIELD_NUMBER: _ClassVar[int]
     ARCHIVE_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
+    ROOM_BYTES_FIELD_NUMBER: _ClassVar[int]
     used_bytes: int
     is_full: bool
     is_stuck: bool
-    eventual_room_bytes: int
     allowance_bytes: int
-    headroom_bytes: int
     archive_bytes_max: int
-    def __init__(self, used_bytes: _Optional[int] = ..., is_full: bool = ..., is_stuck: bool = ..., eventual_room_bytes: _Optional[int] = ..., allowance_bytes: _Optional[int] = ..., headroom_bytes: _Optional[int] = ..., archive_bytes_max: _Optional[int] = ...) -> None: ...
+    room_bytes: int
+    def __init__(self, used_bytes: _Optional[int] = ..., is_full: bool = ..., is_stuck: bool = ..., allowance_bytes: _Optional[int] = ..., archive_bytes_max: _Optional[int] = ..., room_bytes: _Optional[int] = ...) -> None: ...
 
 class ShardHeartbeat(_message.Message):
     __slots__ = ("shard", "term", "commit", "match", "quorum_age_ms", "without_lease", "needed_after", "acknowledged_term")

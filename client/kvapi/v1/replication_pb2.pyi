@@ -55,7 +55,7 @@ class AppendRequest(_message.Message):
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., appends: _Optional[_Iterable[_Union[ShardAppend, _Mapping]]] = ...) -> None: ...
 
 class ShardAppendResult(_message.Message):
-    __slots__ = ("shard", "term", "success", "index", "hint_index", "hint_term", "applied", "eventual_floor", "out_of_space", "unplaced_life", "watched", "wants_snapshot")
+    __slots__ = ("shard", "term", "success", "index", "hint_index", "hint_term", "applied", "eventual_floor", "out_of_space", "unplaced_life", "watched", "wants_snapshot", "room_bytes")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     SUCCESS_FIELD_NUMBER: _ClassVar[int]
@@ -68,6 +68,7 @@ class ShardAppendResult(_message.Message):
     UNPLACED_LIFE_FIELD_NUMBER: _ClassVar[int]
     WATCHED_FIELD_NUMBER: _ClassVar[int]
     WANTS_SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
+    ROOM_BYTES_FIELD_NUMBER: _ClassVar[int]
     shard: int
     term: int
     success: bool
@@ -80,7 +81,8 @@ class ShardAppendResult(_message.Message):
     unplaced_life: int
     watched: bool
     wants_snapshot: bool
-    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., success: bool = ..., index: _Optional[int] = ..., hint_index: _Optional[int] = ..., hint_term: _Optional[int] = ..., applied: _Optional[int] = ..., eventual_floor: _Optional[int] = ..., out_of_space: bool = ..., unplaced_life: _Optional[int] = ..., watched: bool = ..., wants_snapshot: bool = ...) -> None: ...
+    room_bytes: int
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., success: bool = ..., index: _Optional[int] = ..., hint_index: _Optional[int] = ..., hint_term: _Optional[int] = ..., applied: _Optional[int] = ..., eventual_floor: _Optional[int] = ..., out_of_space: bool = ..., unplaced_life: _Optional[int] = ..., watched: bool = ..., wants_snapshot: bool = ..., room_bytes: _Optional[int] = ...) -> None: ...
 
 class AppendTiming(_message.Message):
     __slots__ = ("total_us", "wal_queue_us", "wal_write_us", "fsync_us", "was_throttled")

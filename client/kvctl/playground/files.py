@@ -440,6 +440,9 @@ class PlaygroundFiles:
             },
             "tracing": {"file": str(self.traces_path(name))},
         }
+        if not any(path.startswith("storage.") for path in record.settings):
+            # The nodes share one machine, so each reserves less than half of the default WAL.
+            sections["storage"] = {"segment_size_bytes": "8MiB", "log_size_bytes": "48MiB"}
         for path, value in record.settings.items():
             section, _, field_name = path.partition(".")
             sections.setdefault(section, {})[field_name] = value

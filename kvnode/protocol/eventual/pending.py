@@ -635,8 +635,8 @@ class PendingWrites:
         """Choose the writes for the next log entry, each origin's in order and without gaps.
 
         An entry writes a key at most once, so that a revision identifies one value of a key (invariant 30).
-        Once `room_bytes` is used up, only deletes are chosen, and each origin stops at its next write that
-        needs space. A small write that replaces a large value is much work, which `work_of` tells.
+        Each origin stops at its first write that does not fit into the rest of `room_bytes`. Deletes need no
+        space. A small write that replaces a large value is much work, which `work_of` tells.
         """
         work = 0
         chosen: list[Write] = []
@@ -653,7 +653,7 @@ class PendingWrites:
                 if not write.continues(queue.proposed) or write.key in keys:
                     break
                 growth_bytes = write.growth_bytes
-                if growth_bytes and room_bytes <= 0:
+                if growth_bytes > room_bytes:
                     break
                 room_bytes -= growth_bytes
                 size += write.size_bytes

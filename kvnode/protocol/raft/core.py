@@ -169,8 +169,7 @@ class Raft:
         """Return the hard state if the term or the vote has changed since the last call."""
         if self.term == self._hard_state_saved.term and self.vote == self._hard_state_saved.vote:
             return None
-        # On a full disk, the hard state is written before the entries that replace a conflicting suffix. Its
-        # commit index must not cover that suffix, which a restart would apply (invariant 2).
+        # A restart applies the entries up to this index, so it covers only durable ones (invariant 2).
         self._hard_state_saved = HardState(self.term, self.vote, self.applicable)
         return self._hard_state_saved
 

@@ -306,9 +306,7 @@ def on_append_result(r: Raft, peer: NodeName, result: ShardAppendResult, now: Se
             _probe_later(r, progress, now + SHORT_RETRY)
         elif progress.next <= r.log.last_index:
             r.append_wanted[peer] = None
-    elif result.out_of_space and (
-        progress.window is not None or (result.wants_snapshot and progress.mode is not Mode.SNAPSHOT)
-    ):
+    elif result.out_of_space and progress.window is not None:
         # A snapshot omits the keys that were deleted since, so it may fit.
         _send_snapshot(r, peer, progress, "the follower has no space for the entries")
     elif result.out_of_space:

@@ -21,11 +21,3 @@ class OutgoingResponse:
     def __init__(self, token: Any, message: Any) -> None:
         self.token = token
         self.message = message
-
-    def reject_for_space(self) -> None:
-        """Replace the success of an append with a rejection that makes the leader try again later."""
-        result = self.message
-        if result.success:
-            result.success = False
-            result.index = 0
-            result.out_of_space = True

@@ -5,6 +5,7 @@ from __future__ import annotations
 from .mutant import Change, Mutant
 
 WAL = "kvnode.storage.wal"
+LIVE_RECORDS = "kvnode.storage.live_records"
 FLUSHER = "kvnode.runtime.flusher"
 WAL_REPLAY = "kvnode.runtime.wal_replay"
 REPLICA_MANAGER = "kvnode.membership.replica_manager"
@@ -17,8 +18,8 @@ MUTANTS = (
         (
             Change(
                 WAL,
-                "        synced_from = self._clock()\n        self._disk.sync(name)\n",
-                "        synced_from = self._clock()\n",
+                "self._disk.write_durably(",
+                "self._disk.write(",
             ),
         ),
     ),
@@ -29,12 +30,8 @@ MUTANTS = (
         (
             Change(
                 WAL,
-                "        synced_from = self._clock()\n        self._disk.sync(name)\n",
-                "        synced_from = self._clock()\n"
-                "        try:\n"
-                "            self._disk.sync(name)\n"
-                "        except Exception:\n"
-                "            pass\n",
+                "self._disk.write_durably(",
+                "with suppress(Exception): self._disk.write_durably(",
             ),
         ),
     ),
@@ -57,13 +54,8 @@ MUTANTS = (
         "power failure loses it.",
         ("mixed", "corruption"),
         (
-            Change(
-                WAL,
-                "            self._disk.write(segment.name, end, bytes(written_end - end))\n"
-                "        self._disk.sync(segment.name)\n",
-                "            self._disk.write(segment.name, end, bytes(written_end - end))\n",
-            ),
-            Change(WAL, "        if end > tail > 0:\n", "        if False:\n"),
+            Change(WAL, "tail, data[tail:end] + bytes(torn_bytes))", "end, bytes(torn_bytes))"),
+            Change(WAL, "            self._disk.sync(segment.name)\n", ""),
         ),
     ),
     Mutant(
@@ -72,9 +64,9 @@ MUTANTS = (
         ("crashes", "mixed", "partitions"),
         (
             Change(
-                WAL,
-                "                self._hard_states[record.shard] = record\n",
-                "                self._hard_states.setdefault(record.shard, record)\n",
+                LIVE_RECORDS,
+                "self._set_latest((record.shard, 0), record)",
+                "self._latest.setdefault((record.shard, 0), record)",
             ),
         ),
     ),
@@ -86,7 +78,7 @@ MUTANTS = (
             Change(
                 FLUSHER,
                 "            for part in _split_transactions(",
-                "            await self._log_worker.submit(self._log.truncate, flushed, segment + 1)\n"
+                "            await self._log_worker.submit(self._log.truncate, flushed)\n"
                 "            for part in _split_transactions(",
             ),
         ),
@@ -111,11 +103,10 @@ MUTANTS = (
         (
             Change(
                 FLUSHER,
-                "            cut = await self._log_worker.submit(self._log.truncate, flushed, segment)\n",
-                "            flushed = {shard: replica.raft.log.last_index for shard, "
+                "            cut = await self._log_worker.submit(self._log.truncate, flushed)\n",
+                "            flushed |= {shard: replica.raft.log.last_index for shard, "
                 "replica in self._replicas.items()}\n"
-                "            segment = self._log.active_segment\n"
-                "            cut = await self._log_worker.submit(self._log.truncate, flushed, segment)\n",
+                "            cut = await self._log_worker.submit(self._log.truncate, flushed)\n",
             ),
         ),
     ),
@@ -170,14 +161,7 @@ MUTANTS = (
         "A corrupt record in the middle of the WAL is treated as a torn tail, and all later records are "
         "discarded (Alagappan et al., FAST 2018).",
         ("corruption",),
-        (
-            Change(WAL, "        if corruption is not None:\n", "        if False:\n"),
-            Change(
-                WAL,
-                "            return\n        if not last:\n",
-                "            return\n        if not last:\n            return\n",
-            ),
-        ),
+        (Change(WAL, "        if corruption is not None:\n", "        if False:\n"),),
     ),
     Mutant(
         "hard-state-forgotten",
@@ -223,14 +207,20 @@ MUTANTS = (
         ),
     ),
     Mutant(
-        "full-disk-answers-at-once",
-        "A node with a full disk acknowledges entries that are still waiting for space.",
-        ("disks", "mixed"),
+        "checkpoint-omits-older-records",
+        "A checkpoint omits the records that were written before the last flush began.",
+        ("space", "mixed"),
+        (Change(LIVE_RECORDS, "*before, FLUSH_BEGAN", "FLUSH_BEGAN"),),
+    ),
+    Mutant(
+        "flush-drops-later-records",
+        "A flush also frees the eventual writes that were accepted while it was running.",
+        ("crashes", "mixed"),
         (
             Change(
-                "kvnode.runtime.wal_batch",
-                "(later if must_wait else immediate).answers",
-                "immediate.answers",
+                WAL,
+                "self._note(self._live.flush_ended",
+                "self.begin_flush(); self._note(self._live.flush_ended",
             ),
         ),
     ),

@@ -10,8 +10,8 @@ MUTANTS = (
         "Writes are accepted until the disk is full, and then deletes fail too (etcd issue 16779).",
         ("space",),
         (
-            Change("kvnode.runtime.space_admission", "if growth is Growth.ESSENTIAL:", "if growth:"),
-            Change("kvnode.runtime.space", "if growth is Growth.ADDS and", "if False and"),
+            Change("kvnode.space.admission", "if growth is Growth.ESSENTIAL:", "if growth:"),
+            Change("kvnode.space.accounting", "if growth is Growth.ADDS and", "if False and"),
         ),
     ),
     Mutant(

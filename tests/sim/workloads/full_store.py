@@ -39,7 +39,9 @@ class FullStoreScenario:
         self.world = World(loop, trace, nodes=nodes, shards=rng.choice((1, 2, 4)), replication_factor=3)
         self.faults = Faults(self.world, scenario, without=without, interval_s_mean=rng.choice((0.5, 2.0)))
         self.workload = Workload(self.world, clients=0, pause_s_mean=1.0)
-        config = self.world.config
+        # The smallest disk below has just the size that this log requires.
+        storage = self.world.config.storage.model_copy(update={"log_size_bytes": 48 * KIB})
+        config = self.world.config = self.world.config.model_copy(update={"storage": storage})
         fixed_bytes = 2 * config.storage.segment_size_bytes + config.storage.ballast_size_bytes
         self._capacities = {
             name: fixed_bytes + rng.choice((400, 600, 600, 1200)) * KIB for name in self.world.nodes

@@ -91,9 +91,8 @@ def test_integers_of_every_width_encode_correctly_on_disk() -> None:
             ">B6QBcQc", 4, number, 2, 3, number ^ 1, 5, 6, 1, b"n", number | 1, b"v"
         )
         assert decode_version(row_of(version)) == version
-        parts: list[bytes] = []
-        records.encode_into(parts, [records.EntryRecord(515, number, number ^ 1, 2, b"d")])
-        assert b"".join(parts) == struct.pack("<IBHQQBc", 21, 1, 515, number, number ^ 1, 2, b"d")
+        data = records.encode_all([records.EntryRecord(515, number, number ^ 1, 2, b"d")])
+        assert data == struct.pack("<IBHQQBc", 21, 1, 515, number, number ^ 1, 2, b"d")
 
 
 def test_node_records_have_their_frozen_kinds_and_contents() -> None:

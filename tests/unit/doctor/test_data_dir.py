@@ -157,11 +157,11 @@ def test_member_without_seed_addresses_gets_a_warning(tmp_path: Path) -> None:
 def test_corrupt_wal_is_reported_with_segment_and_offset(tmp_path: Path) -> None:
     stopped_node(tmp_path, [ENTRIES[0]])
     segment = tmp_path / "log-0000000000000001"
-    flip(segment, 600)
+    flip(segment, 4200)
     before = state_of(tmp_path)
     found = check_contents(make_target(tmp_path), is_running=False)
     assert severities(found) == [ALL_OK[0], ("log", Severity.PROBLEM)]
-    assert "WAL segment log-0000000000000001 is corrupt at byte 512" in found[1].found
+    assert "WAL segment log-0000000000000001 is corrupt at byte 4096" in found[1].found
     assert "restore the whole data directory" in found[1].advice
     assert state_of(tmp_path) == before
 

@@ -87,13 +87,13 @@ def _statvfs(blocks: int, free: int, inodes: int = 100) -> SimpleNamespace:
             _statvfs(100 * GIB, 2 * SEGMENT_SIZE_BYTES),
             0,
             Severity.PROBLEM,
-            "the next WAL segments and the ballast need 192 KiB",
+            "the data directory needs 0.9 MiB",
         ),
         (
             _statvfs(100 * GIB, 4 * SEGMENT_SIZE_BYTES),
             0,
             Severity.PROBLEM,
-            "leave the store a limit of only 42.7 KiB",
+            "Lower storage.segment_size_bytes",
         ),
         (_statvfs(100 * GIB, 50 * GIB, inodes=0), 0, Severity.PROBLEM, "no inodes left"),
         (_statvfs(100 * GIB, 50 * GIB), 10 * GIB, Severity.OK, "0 bytes of the quota of 10 GiB used"),
@@ -108,7 +108,7 @@ def test_free_space_is_compared_with_what_the_node_needs(
     severity: Severity,
     message: str,
 ) -> None:
-    """A new node needs room for its ballast and two segments. Beyond that, the free fraction decides."""
+    """A new node needs room for its ballast, WAL and store. Beyond that, the free fraction decides."""
     monkeypatch.setattr(os, "statvfs", lambda _: status)
     (found,) = check_space(make_target(tmp_path / "n1", storage__quota_bytes=str(quota)))
     assert found.severity == severity, found
@@ -129,16 +129,16 @@ def test_store_near_its_limit_is_a_warning_with_the_bytes_in_use(tmp_path: Path)
             store.commit({0: [(b"%d" % number, value) for number in range(5)]})
         findings += check_space(target)
     assert [finding.severity for finding in findings] == [Severity.WARNING, Severity.OK]
-    assert "the store uses 4.8 MiB of its limit of 5.2 MiB, in a file of" in findings[0].found
+    assert "the store uses 4.8 MiB of its limit of 6.0 MiB, in a file of" in findings[0].found
 
 
-def test_exhausted_quota_is_a_problem(tmp_path: Path) -> None:
+def test_exhausted_quota_of_a_node_with_data_is_a_warning(tmp_path: Path) -> None:
     """The quota applies even though the disk has free space."""
     stopped_node(tmp_path)
     (tmp_path / "filler").write_bytes(bytes(512 * 1024))
-    (found,) = check_space(make_target(tmp_path, storage__quota_bytes=str(640 * 1024)))
-    assert found.severity == Severity.PROBLEM
-    assert "of the quota of 640 KiB used" in found.found
+    (found,) = check_space(make_target(tmp_path, storage__quota_bytes=str(1024 * 1024)))
+    assert found.severity == Severity.WARNING
+    assert "of the quota of 1 MiB used; the data directory needs" in found.found
 
 
 @pytest.mark.parametrize(

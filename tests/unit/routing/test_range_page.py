@@ -22,7 +22,6 @@ from kvnode.protocol.raft.core import RaftSettings
 from kvnode.protocol.raft.log import RaftLog
 from kvnode.routing import range_page
 from kvnode.routing.range_page import Page, count_keys, read_page
-from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import LmdbStore, Store
@@ -65,7 +64,6 @@ class ModelledShard:
             rng=random.Random(0),
             clock=lambda: self._hlc,
             now=0.0,
-            proposal_bytes=ProposalBytes(),
             on_configured=lambda replica: None,
         )
 

@@ -11,7 +11,6 @@ import pytest
 
 from kvapi.v1 import election_pb2
 from kvnode import rules
-from kvnode.codec.messages import ShardAppendResult
 from kvnode.invariant import InvariantViolated
 from kvnode.protocol.raft.messages import OutgoingRequest, OutgoingResponse
 from kvnode.protocol.raft.role import Role
@@ -247,39 +246,7 @@ async def test_failed_write_withholds_all_later_responses(harness: Harness) -> N
     assert (answer.done(), later.done(), harness.replica.durable, len(harness.fatal)) == (False, False, [], 1)
 
 
-async def test_full_disk_defers_entries_but_persists_votes(harness: Harness) -> None:
-    """Terms and votes use reserved space. Entries are written and acknowledged when space returns."""
-    append, vote, other, later = (harness.future() for _ in range(4))
-    await harness.turn(
-        ready(
-            1,
-            hard_state=HardState(4, "b", 0),
-            durable=DurablePosition(1, 1, 4, ()),
-            answers=(
-                OutgoingResponse(append, ShardAppendResult(shard=0, success=True)),
-                OutgoingResponse(vote, election_pb2.RequestVoteResponse(shard=0)),
-                OutgoingResponse(other, ShardAppendResult(shard=5)),
-            ),
-        )
-    )
-    await harness.written(OutOfSpace("full"))
-    assert (harness.driver.out_of_space, harness.replica.full, harness.fatal) == (True, [True], [])
-    records, _ = harness.worker.writes[0]
-    assert records == [HardStateRecord(0, 4, "b", 0)]
-    await harness.written()
-    assert (append.done(), vote.done(), other.done()) == (False, True, True)
-    assert harness.replica.durable == [DurablePosition(0, 0, 4, ())]
-    await harness.turn(ready(answers=(OutgoingResponse(later, ShardAppendResult(shard=0, success=True)),)))
-    assert (later.result().success, later.result().out_of_space) == (False, True)
-    harness.driver._retry()
-    await harness.written()
-    assert append.result().success
-    assert harness.replica.durable[1:] == [DurablePosition(1, 1, 0, ())]
-    harness.driver.set_out_of_space(False)
-    assert harness.replica.full == [True, False]
-
-
-async def test_full_disk_without_reserve_withholds_votes_until_space_returns(harness: Harness) -> None:
+async def test_full_disk_withholds_votes_until_space_returns(harness: Harness) -> None:
     vote = harness.future()
     answers = (OutgoingResponse(vote, election_pb2.RequestVoteResponse(shard=0)),)
     await harness.turn(
@@ -370,7 +337,7 @@ async def test_drained_does_not_spin_on_a_full_disk(
     for _ in range(20):
         await asyncio.sleep(0)
     assert (drained.done(), len(turns)) == (False, 0)
-    harness.driver._retry()
+    harness.driver._resubmit(harness.driver._writing)
     await harness.written()
     assert drained.done()
 

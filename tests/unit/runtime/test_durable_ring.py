@@ -13,8 +13,8 @@ from kvapi.v1 import cluster_pb2
 from kvnode import limits
 from kvnode.errors import Corrupt
 from kvnode.runtime.durable_ring import NUMBER, DurableRing, Kind
-from kvnode.runtime.flusher import NODE_ROWS
 from kvnode.runtime.wal_replay import NODE_EVENT_RECORD, replay
+from kvnode.storage.live_records import NODE_ROWS
 from kvnode.storage.records import NodeRecord
 from kvnode.storage.wal import Wal
 from tests.sim.disk import SimulatedDisk
@@ -51,17 +51,16 @@ class RingHarness:
         """Write the record to the WAL, as the driver would."""
         self.log.write([record])
 
-    def begin_flush(self) -> int:
-        """Commit the rows and return the segment up to which the WAL may be truncated."""
-        segment = self.log.active_segment
+    def begin_flush(self) -> None:
+        """Commit the rows."""
+        self.log.begin_flush()
         self.store.commit({NODE_ROWS: self.ring.rows()})
-        return segment
 
     def flush(self) -> None:
         """Commit the rows and truncate the WAL."""
-        segment = self.begin_flush()
+        self.begin_flush()
         self.ring.on_flushed()
-        self.log.truncate({}, segment)
+        self.log.truncate({NODE_ROWS: 0})
 
     def fill_segment(self) -> None:
         """Write filler records until the WAL starts a new segment."""
@@ -117,10 +116,10 @@ def test_restart_does_not_bring_back_evicted_events() -> None:
 def test_events_appended_during_a_flush_are_in_the_next_flush() -> None:
     harness = RingHarness()
     harness.ring.append(event(1))
-    segment = harness.begin_flush()
+    harness.begin_flush()
     harness.ring.append(event(2))
     harness.ring.on_flushed()
-    harness.log.truncate({}, segment)
+    harness.log.truncate({NODE_ROWS: 0})
     harness.fill_segment()
     harness.flush()
     harness.restart()

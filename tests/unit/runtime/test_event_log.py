@@ -15,8 +15,8 @@ from kvapi.v1.message_pb2 import (
 from kvnode.protocol.failure_detection.actions import Transition
 from kvnode.protocol.raft.leader_history import Leadership
 from kvnode.runtime.event_log import ALIVE_INTERVAL, ClusterEventLog
-from kvnode.runtime.flusher import NODE_ROWS
 from kvnode.runtime.wal_replay import ALIVE_RECORD, Recovered, replay
+from kvnode.storage.live_records import NODE_ROWS
 from kvnode.storage.records import NodeRecord
 from kvnode.types import Origin
 from tests.support.memory_store import MemoryStore

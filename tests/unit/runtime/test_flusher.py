@@ -28,8 +28,10 @@ class FullStore:
 class InlineWorker:
     """A worker that runs each submitted function immediately."""
 
-    async def submit(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        return function(*arguments)
+    def submit(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        future = asyncio.get_running_loop().create_future()
+        future.set_result(function(*arguments))
+        return future
 
 
 def fail_to_truncate(*_: object) -> None:
@@ -51,8 +53,10 @@ def flusher_of(store: Any, clock: Any, node_rows: Callable[[], Any] = list) -> t
     )
     node: Any = SimpleNamespace(rows=node_rows, on_flushed=lambda: None)
     disk: Any = SimpleNamespace(release_ballast=lambda: None, names=list)
-    log = SimpleNamespace(active_segment=1, size_bytes=0, truncate=fail_to_truncate)
-    space = SimpleNamespace()
+    log = SimpleNamespace(written_bytes=0, size_bytes=0, begin_flush=int, truncate=len)
+    space = SimpleNamespace(
+        log=SimpleNamespace(eventual_bytes=0, applied_bytes=int), layout=SimpleNamespace(log_bytes=100)
+    )
     space.on_flush_failed = lambda: setattr(space, "has_flush_failed", True)
     worker = InlineWorker()
     rest: Any = (
@@ -68,7 +72,6 @@ def flusher_of(store: Any, clock: Any, node_rows: Callable[[], Any] = list) -> t
         1,
         Pacer(float, int, 1),
         space,
-        0,
     )
     return Flusher(driver, {0: replica}, {0: table}, *rest), driver
 
@@ -106,6 +109,7 @@ async def test_flush_retries_on_a_full_disk_are_rate_limited() -> None:
 async def test_disk_error_while_truncating_the_wal_stops_the_node() -> None:
     """An idle node would otherwise keep running on a failed disk until its next write."""
     flusher, driver = flusher_of(SimpleNamespace(commit=lambda rows: None), SimpleNamespace(now=100.0))
+    flusher._log.truncate = fail_to_truncate
     flusher.on_space_wanted()
     await asyncio.wait([flusher._space_task])  # type: ignore[type-var]
     assert [type(error) for error in driver.errors] == [DiskFailed]

@@ -182,10 +182,6 @@ class Schedule(PureCluster):
             if node.up:
                 self._check_staleness(node)
                 self._check_pending_writes(node)
-                waiting = sum(proposal.size_bytes for proposal in node.replica.proposals.by_index.values())
-                assert node.replica.proposals.size_bytes == waiting, (
-                    f"{node.name} has a wrong byte count for its pending proposals"
-                )
 
     def _check_staleness(self, node: PureNode) -> None:
         bound = node.replica.staleness(self.now(node.name))

@@ -134,7 +134,7 @@ def test_proposal_whose_index_is_reused_by_reelected_leader_has_unknown_outcome(
     drain(cluster.nodes["1"])
     cluster.settle()
     assert isinstance(cluster.outcomes["given away"], OutcomeUnknown)
-    assert (cluster.outcomes["new"], replica.proposals.size_bytes) == (WriteResult(4, False), 0)
+    assert (cluster.outcomes["new"], len(replica.proposals)) == (WriteResult(4, False), 0)
 
 
 def test_proposal_covered_by_snapshot_has_unknown_outcome() -> None:

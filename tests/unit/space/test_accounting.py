@@ -6,36 +6,54 @@ import pytest
 
 from kvapi.v1.replication_pb2 import Command
 from kvnode.config.settings import Storage
-from kvnode.runtime.space_measurements import FileGrowth
+from kvnode.errors import UnusableDirectory
 from kvnode.shard.growth import growth_of
 from kvnode.shard.space_budget import Growth
-from kvnode.storage.capacity import capacity_of
+from kvnode.space.capacity import capacity_of, check_new_directory, layout_of
+from kvnode.space.measurements import FileGrowth
 from kvnode.storage.disk import DiskUsage
 from kvnode.storage.store import StoreUsage
 from tests.support.messages import to_generated
 
 MIB = 1 << 20
-OWN = {"log-spare": 64 * MIB, "ballast": 16 * MIB, "store": 920 * MIB}
+OWN = {"log-spare-0000": 320 * MIB, "ballast": 16 * MIB, "store": 920 * MIB}
 
 
 @pytest.mark.parametrize(
     ("free_mib", "quota_mib", "size_mib", "bound"),
     [
         (144, 0, 1000, "the file system"),
-        (10_000, 1244, 1000, "storage.quota_bytes"),
-        (10_000, 744, 500, "storage.quota_bytes"),
+        (10_000, 1500, 1000, "storage.quota_bytes"),
+        (10_000, 1300, 800, "storage.quota_bytes"),
         (1_000_000, 0, 65_536, "storage.store_size_bytes_max"),
     ],
 )
 def test_capacity_follows_the_smallest_bound(
     free_mib: int, quota_mib: int, size_mib: int, bound: str
 ) -> None:
-    """Two WAL segments, the ballast and foreign files are subtracted, even if the store exceeds the quota."""
+    """The WAL, the ballast and foreign files are subtracted, even if the store exceeds the quota."""
     capacity = capacity_of(
-        DiskUsage(free_mib * MIB, quota_mib * MIB, {**OWN, "filler": 100 * MIB}), Storage()
+        DiskUsage(free_mib * MIB, quota_mib * MIB, {**OWN, "filler": 100 * MIB}), layout_of(Storage(), 2**40)
     )
     assert (capacity.size_bytes, capacity.bound) == (size_mib * MIB, bound)
-    assert capacity.reserve_bytes == max(64 * MIB, size_mib * MIB // 10)
+    assert capacity.reserve_bytes == max(256 * MIB, size_mib * MIB // 10)
+
+
+@pytest.mark.parametrize("segment_mib", [1, 4, 32, 256])
+def test_every_accepted_directory_has_the_reserve_of_its_log(segment_mib: int) -> None:
+    storage = Storage(segment_size_bytes=segment_mib * MIB)
+    for size_bytes in range(layout_of(storage, 0).directory_bytes_min, 3000 * MIB, MIB):
+        usage = DiskUsage(size_bytes, 0, {})
+        layout = layout_of(storage, size_bytes)
+        check_new_directory(usage, layout, "data")
+        assert capacity_of(usage, layout).reserve_bytes >= layout.reserve_bytes_min
+
+
+def test_small_directory_is_refused_with_the_size_that_it_needs_unless_it_has_data() -> None:
+    layout = layout_of(Storage(), 100 * MIB)
+    with pytest.raises(UnusableDirectory, match=r"leaves it 100.0 MiB, but it needs 464.0 MiB.*enlarge"):
+        check_new_directory(DiskUsage(100 * MIB, 0, {}), layout, "data")
+    check_new_directory(DiskUsage(0, 0, {"log-0000000000000001": 100 * MIB}), layout, "data")
 
 
 def test_only_puts_and_grants_add_data_outside_transactions() -> None:

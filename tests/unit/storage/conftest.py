@@ -10,7 +10,8 @@ from typing import NoReturn
 
 import pytest
 
-from kvnode.storage.disk import Disk, RealDisk
+from kvnode.storage.disk import SECTOR_SIZE_BYTES, Disk, RealDisk
+from kvnode.storage.live_records import NODE_ROWS
 from kvnode.storage.records import Record
 from kvnode.storage.wal import Wal
 from tests.sim.disk import SimulatedDisk
@@ -56,6 +57,7 @@ class RealMachine(Machine):
     def restart(self) -> Disk:
         self.disk.close_all()
         self.disk = RealDisk(self._directory, quota_bytes=self._quota_bytes)
+        self.disk.block_size_bytes = SECTOR_SIZE_BYTES  # Both machines then have the same offsets.
         return self.disk
 
     def limit(self, size_bytes: int) -> None:
@@ -98,6 +100,12 @@ def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machine]
     real = RealMachine(tmp_path / "data")
     yield real
     real.disk.close_all()
+
+
+def flush(log: Wal, flushed: dict[int, int]) -> int:
+    """Report a flush of these shards and of the node's events. Return the number of freed segments."""
+    log.begin_flush()
+    return log.truncate({**flushed, NODE_ROWS: 0})
 
 
 def failing_with(number: int) -> Callable[..., NoReturn]:

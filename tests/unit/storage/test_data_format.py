@@ -54,8 +54,8 @@ def set_segment_version(disk: Disk, version: int) -> None:
     assert header is not None
     payload = data[frame.HEADER_SIZE_BYTES :][: header.payload_size_bytes]
     changed, _ = frame.encode_frame(
-        [version.to_bytes(2, "little") + payload[2:]],
-        len(payload),
+        version.to_bytes(2, "little") + payload[2:],
+        header.frame_size_bytes,
         header.kind,
         header.sequence,
         header.log_id,

@@ -15,7 +15,8 @@ from kvnode.storage.records import (
     Record,
     decode_all,
     encode,
-    encode_into,
+    encode_all,
+    encoded_size,
 )
 
 U16 = st.integers(0, 2**16 - 1)
@@ -45,9 +46,8 @@ def test_record_round_trips(record: Record) -> None:
 @settings(max_examples=80)
 def test_records_of_a_frame_round_trip(records: list[Record]) -> None:
     """The batch functions agree with `encode`, also at a nonzero offset."""
-    parts: list[bytes] = []
-    size_bytes = encode_into(parts, records)
-    data = b"".join(parts)
+    data = encode_all(records)
+    size_bytes = sum(map(encoded_size, records))
     assert len(data) == size_bytes
     assert decode_all(b"abc" + data + b"d", 3, 3 + size_bytes) == records
     assert data == b"".join(len(encode(record)).to_bytes(4, "little") + encode(record) for record in records)

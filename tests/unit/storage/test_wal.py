@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import random
+from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from kvcommon import portable
 from kvnode.errors import Corrupt
-from kvnode.storage.disk import DiskFailed, OutOfSpace
+from kvnode.storage.disk import DiskFailed, RealDisk
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, NodeRecord, Record
 from kvnode.storage.wal import Wal
 from tests.sim.disk import SimulatedDisk
-from tests.unit.storage.conftest import SEGMENT_SIZE_BYTES, Machine
+from tests.unit.storage.conftest import SEGMENT_SIZE_BYTES, Machine, failing_with, flush
 
 
 def entries(first: int, count: int, shard: int = 1, size_bytes: int = 150) -> list[Record]:
@@ -99,16 +104,16 @@ def test_compaction_deletes_oldest_segments_that_all_shards_have_flushed(machine
     active = log.active_segment
     assert active > 5
     everything = {1: 1000, 2: 1000}
-    assert log.truncate({1: 1000}, active + 1) == 0
-    assert log.truncate({1: 1000, 2: last_in_segment[1] - 1}, active + 1) == 0
-    assert log.truncate({1: last_in_segment[2], 2: 1000}, active + 1) == 2
-    assert log.truncate(everything, 4) == 1
+    assert flush(log, {1: last_in_segment[2]}) == 0
+    assert flush(log, {2: last_in_segment[1] - 1}) == 0
+    assert flush(log, {1: last_in_segment[2], 2: 1000}) == 2
+    assert flush(log, {1: last_in_segment[3], 2: 1000}) == 1
     size_bytes = log.size_bytes
     again, found = machine.recovered()
     assert (again.active_segment, again.size_bytes) == (active, size_bytes)
     assert found[0] == EntryRecord(1, last_in_segment[3] + 1, 2, 1, [*found[0]][4])
-    assert again.truncate(everything, active + 1) == active - 4
-    assert again.truncate(everything, active + 1) == 0
+    assert flush(again, everything) == active - 4
+    assert flush(again, everything) == 0
     assert again.active_segment == active
 
 
@@ -119,13 +124,13 @@ def test_compaction_keeps_hard_states_and_node_records(machine: Machine) -> None
     log.write([HardStateRecord(5, 9, "n3", 7), HardStateRecord(6, 2, "", 0), NodeRecord(3, b"new")])
     for i in range(1, 300, 10):
         log.write(entries(i, 10))
-    assert log.truncate({1: 1000}, 1000) > 0
+    assert flush(log, {1: 1000}) > 0
     log, found = machine.recovered()
-    kept: list[Record] = [HardStateRecord(5, 9, "n3", 7), HardStateRecord(6, 2, "", 0), NodeRecord(3, b"new")]
+    kept: list[Record] = [HardStateRecord(5, 9, "n3", 7), NodeRecord(3, b"new"), HardStateRecord(6, 2, "", 0)]
     assert found[:3] == kept
     for i in range(300, 600, 10):
         log.write(entries(i, 10))
-    assert log.truncate({1: 1000}, 1000) > 0
+    assert flush(log, {1: 1000}) > 0
     assert machine.recovered()[1][:3] == kept
 
 
@@ -142,88 +147,8 @@ def test_compaction_ignores_entries_that_a_later_record_replaces(
         log.write(entries(50, 1))
     needed = 49 if is_in_later_segment else 50
     assert log.active_segment > 2
-    assert log.truncate({1: needed - 1, 2: 1000}, 3) == 0
-    assert log.pinned_by == [1]
-    assert log.truncate({1: needed, 2: 1000}, 3) == 2
-
-
-def test_full_wal_rejects_entries_but_accepts_hard_states(machine: Machine) -> None:
-    """Rejected entries leave no trace, votes still fit, and writes resume when there is space."""
-    log, _ = machine.recovered()
-    written: list[Record] = []
-    machine.limit(5 * SEGMENT_SIZE_BYTES)
-
-    def fill() -> None:
-        for i in range(1, 2000):
-            batch = entries(i, 1)
-            log.write(batch)
-            written.extend(batch)
-
-    with pytest.raises(OutOfSpace):
-        fill()
-    with pytest.raises(OutOfSpace):
-        log.write([EventualRecord(1, b"x" * 2000)])
-    vote = HardStateRecord(1, 8, "n2", 0)
-    log.write([vote])
-    log.write([vote])
-    again, found = machine.recovered()
-    assert found == [*written, vote, vote]
-    with pytest.raises(OutOfSpace):
-        again.write(entries(1000, 10))
-    again.write([vote])
-    assert again.truncate({1: 10_000}, 1000) > 0
-    again.write(entries(1000, 10))
-    assert machine.recovered()[1][-10:] == entries(1000, 10)
-
-
-def test_pinned_wal_accepts_hard_states_beyond_its_allowance(machine: Machine) -> None:
-    """The shard that prevents truncation needs a durable term to get its commit index or a snapshot."""
-    log, _ = machine.recovered()
-    log.allowance_bytes = 0
-
-    def fill() -> None:
-        for i in range(1, 2000):
-            log.write(entries(i, 1))
-
-    with pytest.raises(OutOfSpace):
-        fill()
-    assert log.truncate({}, 1000) == 0
-    log.pinned_allowance_bytes = 100 * SEGMENT_SIZE_BYTES
-    for term in range(100):
-        log.write([HardStateRecord(1, term, "n2", 0)])
-    with pytest.raises(OutOfSpace):
-        log.write(entries(1000, 1))
-
-    def vote() -> None:
-        for _ in range(100):
-            log.write([HardStateRecord(1, 99, "n2", 0)])
-
-    log.pinned_allowance_bytes = 0
-    with pytest.raises(OutOfSpace):
-        vote()
-    assert machine.recovered()[1][-1] == HardStateRecord(1, 99, "n2", 0)
-
-
-def test_wal_first_started_on_full_disk_accepts_writes_once_there_is_space(machine: Machine) -> None:
-    machine.limit(SEGMENT_SIZE_BYTES // 2)
-    log, found = machine.recovered()
-    assert (found, log.active_segment) == ([], 0)
-    with pytest.raises(OutOfSpace):
-        log.write([HardStateRecord(1, 1, "n1", 0)])
-    machine.limit(100 * SEGMENT_SIZE_BYTES)
-    log.write([HardStateRecord(1, 1, "n1", 0)])
-    assert machine.recovered()[1] == [HardStateRecord(1, 1, "n1", 0)]
-
-
-def test_large_batch_without_space_leaves_wal_unchanged(machine: Machine) -> None:
-    """The batch does not fit into the spare segment either. Smaller batches still succeed."""
-    log, _ = machine.recovered()
-    machine.limit(6 * SEGMENT_SIZE_BYTES)
-    with pytest.raises(OutOfSpace):
-        log.write(entries(1, 1, size_bytes=16 * SEGMENT_SIZE_BYTES))
-    log.write(entries(1, 60))
-    log.write(entries(61, 60))
-    assert machine.recovered()[1] == entries(1, 120)
+    assert flush(log, {1: needed - 1, 2: 1000}) == 0
+    assert flush(log, {1: needed, 2: 1000}) == log.active_segment - 1
 
 
 @pytest.mark.parametrize("fault", ["fail_next_sync", "fail_next_write"])
@@ -288,3 +213,33 @@ def test_segment_of_another_wal_is_corrupt(machine: Machine) -> None:
     machine.disk.write(name, 0, other.read(name))
     with pytest.raises(Corrupt, match="does not follow"):
         machine.recovered()
+
+
+@pytest.mark.parametrize("has_direct_io", [True, False])
+def test_wal_writes_whole_blocks_with_and_without_direct_io(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_direct_io: bool
+) -> None:
+    """The largest batch exceeds the aligned buffer, so both ways of writing meet in one file."""
+    if not has_direct_io:
+        monkeypatch.setattr(portable, "open_direct", failing_with(errno.EINVAL))
+    disk = RealDisk(tmp_path)
+    log = Wal(disk, 4 << 20)
+    list(log.recover())
+    written = [EntryRecord(0, n, 1, 1, bytes([n]) * size) for n, size in enumerate((1, 5000, 2 << 20, 1), 1)]
+    for record in written:
+        log.write([record])
+        assert log.size_bytes % 4096 == 0
+    assert list(Wal(disk).recover()) == written
+    disk.close_all()
+
+
+def test_failed_direct_write_is_permanent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = RealDisk(tmp_path)
+    disk.preallocate("file", 4096)
+    with monkeypatch.context() as failing:
+        failing.setattr(os, "pwrite", Mock(side_effect=[OSError(errno.EIO, "I/O error"), 4096]))
+        with pytest.raises(DiskFailed):
+            disk.write_durably("file", 0, bytes(4096))
+    with pytest.raises(DiskFailed):
+        disk.write_durably("file", 0, bytes(4096))
+    disk.close_all()

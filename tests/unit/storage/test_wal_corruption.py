@@ -19,7 +19,7 @@ from kvnode.storage.frame import BATCH, MAGIC, encode_frame
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, Record
 from kvnode.storage.wal import Wal
 from tests.sim.disk import SimulatedDisk
-from tests.unit.storage.conftest import SEGMENT_SIZE_BYTES, Machine
+from tests.unit.storage.conftest import SEGMENT_SIZE_BYTES, Machine, flush
 
 FIRST = "log-0000000000000001"
 SECOND = "log-0000000000000002"
@@ -111,14 +111,14 @@ def test_shortened_segment_is_corrupt(size_bytes: int, last: bool) -> None:
 
 @given(
     size_bytes=st.integers(1, 4000),
-    kept=st.one_of(st.sets(st.integers(0, 8)), st.integers(0, 4600)),
+    kept=st.one_of(st.sets(st.integers(0, 8)), st.integers(0, 9).map(lambda n: n * SECTOR_SIZE_BYTES)),
     zeros=st.booleans(),
 )
 @settings(max_examples=70, deadline=None)
 def test_wal_with_torn_tail_recovers_synced_records(
     size_bytes: int, kept: set[int] | int, zeros: bool
 ) -> None:
-    """An incomplete last write is truncated, whichever of its sectors or trailing bytes are missing.
+    """An incomplete last write is truncated, whichever of its sectors are missing.
 
     The WAL then accepts writes and recovers again.
     """
@@ -182,7 +182,7 @@ def test_corruption_in_the_middle_is_reported_and_left_unchanged(machine: Machin
     before = machine.content()
     with pytest.raises(
         Corrupt,
-        match=rf"{FIRST} is corrupt at byte 1536: frame 4 is corrupt, and more .* "
+        match=rf"{FIRST} is corrupt at byte 1536: frame 4 is corrupt, and frame 5 .* "
         "restore the whole data directory",
     ):
         machine.recovered()
@@ -227,7 +227,7 @@ def test_bit_flip_in_last_frame_header_is_corrupt(machine: Machine) -> None:
 
 
 def test_any_damage_in_full_segment_is_corrupt(machine: Machine) -> None:
-    """This includes lost sectors and the unused end of the file."""
+    """This includes lost sectors."""
     log, _ = machine.recovered()
     for i in range(1, 60):
         log.write([entry(i, 700)])
@@ -235,13 +235,13 @@ def test_any_damage_in_full_segment_is_corrupt(machine: Machine) -> None:
     used = len(machine.disk.read(FIRST).rstrip(b"\0"))
     good = machine.disk.read(FIRST)
     assert used < SEGMENT_SIZE_BYTES
-    for at in (10, 600, used - 1, SEGMENT_SIZE_BYTES - 1):
+    for at in (10, 600, used - 1):
         machine.flip_bit(FIRST, 8 * at)
         with pytest.raises(Corrupt) as caught:
             machine.recovered()
         assert caught.value.metadata["file"] == FIRST
         machine.disk.write(FIRST, 0, good)
-    machine.disk.write(FIRST, used, MAGIC)
+    machine.disk.write(FIRST, used, MAGIC * 128)
     with pytest.raises(Corrupt, match="another segment follows"):
         machine.recovered()
     machine.disk.write(FIRST, 0, good)
@@ -252,12 +252,12 @@ def test_any_damage_in_full_segment_is_corrupt(machine: Machine) -> None:
 
 
 def test_forged_frame_in_torn_tail_is_ignored() -> None:
-    """A client that stores a fake frame lacks the WAL id, so it cannot make a torn tail look corrupt."""
+    """A client that stores a fake frame cannot write a stamp, so it cannot make a torn tail look corrupt."""
     disk = SimulatedDisk(random.Random(5))
     log = new_log(disk, [[entry(1)]])
-    forged, _ = encode_frame([b"x"], 1, BATCH, 99, 12345, 0)
+    forged, _ = encode_frame(b"x", SECTOR_SIZE_BYTES, BATCH, 4, 12345, 0)
     for shift in range(0, SECTOR_SIZE_BYTES, 4):
-        value = bytes(shift) + (forged * 2)
+        value = bytes(shift) + bytes(forged * 2)
         start, data = unsynced(disk, log, [EntryRecord(1, 2, 1, 1, value)])
         disk.write(FIRST, start + SECTOR_SIZE_BYTES, data[SECTOR_SIZE_BYTES:])
         disk.sync(FIRST)
@@ -339,8 +339,55 @@ def test_power_failures_lose_no_acknowledged_record(seed: int) -> None:
                     flushed = rng.randrange(index + 1)
                     needed = [n for n, r in acknowledged if isinstance(r, EntryRecord) and r.index > flushed]
                     cut_below = max(cut_below, min(needed, default=log.active_segment))
-                    log.truncate({1: flushed}, 10_000)
+                    flush(log, {1: flushed})
         except PowerFailure:
             disk.on_sync = None
             disk.crash()
     assert index > 30
+
+
+def reused_segment() -> tuple[SimulatedDisk, Wal, str]:
+    """Return a WAL whose only segment has one entry and is otherwise full of old frames, and that file."""
+    disk = SimulatedDisk(random.Random(1))
+    log = Wal(disk, SEGMENT_SIZE_BYTES, 4 * SEGMENT_SIZE_BYTES)
+    list(log.recover())
+    for index in count(1):
+        log.write([entry(index)])
+        flush(log, {1: index})
+        if log.active_segment == 3:
+            break
+    name = "log-0000000000000003"
+    assert disk.read(name).count(MAGIC) == SEGMENT_SIZE_BYTES // SECTOR_SIZE_BYTES
+    return disk, log, name
+
+
+@pytest.mark.parametrize("is_followed", [False, True])
+@pytest.mark.parametrize("lost", range(1, 8))
+def test_old_sectors_in_a_reused_segment_are_torn_only_in_the_last_frame(
+    lost: int, is_followed: bool
+) -> None:
+    """The bits of `lost` select the sectors that keep their old contents. The next frame has no header."""
+    disk, log, name = reused_segment()
+    old = disk.read(name)
+    start = log.size_bytes
+    log.write([entry(100, 1200)])
+    if is_followed:
+        log.write([entry(101, 1200)])
+    for sector in range(4):
+        if (lost | 8) >> sector & 1:
+            at = start + sector * SECTOR_SIZE_BYTES
+            disk.write(name, at, old[at : at + SECTOR_SIZE_BYTES])
+    if is_followed:
+        with pytest.raises(Corrupt, match="follows at byte"):
+            recover(disk)
+    else:
+        assert len(recover(disk)) == 1
+
+
+def test_damaged_stamp_in_a_reused_segment_does_not_look_old() -> None:
+    disk, log, name = reused_segment()
+    for bit in range(8 * log.size_bytes - 64, 8 * log.size_bytes):
+        disk.flip_bit(name, bit)
+        with pytest.raises(Corrupt):
+            recover(disk)
+        disk.flip_bit(name, bit)

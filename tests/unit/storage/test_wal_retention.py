@@ -12,13 +12,14 @@ import pytest
 from kvnode.config.settings import Storage
 from kvnode.errors import Corrupt
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK, ShardRecovery
-from kvnode.storage.capacity import capacity_of, retention_bytes
+from kvnode.space.capacity import capacity_of, layout_of, retention_bytes
 from kvnode.storage.disk import RETAINED_PREFIX, Disk, DiskUsage, OutOfSpace, RealDisk
 from kvnode.storage.records import EntryRecord
 from kvnode.storage.wal import Wal
 from kvnode.storage.wal_index import read_block, retained_name
 from kvnode.types import Entry, Index
 from tests.sim.disk import SimulatedDisk
+from tests.unit.storage.conftest import flush
 
 KIB = 1024
 MIB = KIB * KIB
@@ -42,7 +43,7 @@ def filled(disk: Disk, needed_after: Index = 0, retention_bytes: int = EVERYTHIN
     log.retention_bytes = retention_bytes
     for index in range(1, 61):
         log.write([EntryRecord(0, index, 1, 1, b"%d" % index)])
-    log.truncate({0: 60}, EVERYTHING)
+    flush(log, {0: 60})
     return log
 
 
@@ -76,7 +77,7 @@ def test_retained_segments_do_not_count_toward_the_wal(disk: SimulatedDisk) -> N
     log = filled(disk)
     plain = filled(SimulatedDisk(random.Random(1)), retention_bytes=0)
     assert retained(disk)
-    assert (log.size_bytes, log.room_bytes) == (plain.size_bytes, plain.room_bytes)
+    assert (log.size_bytes, log.allocated_bytes) == (plain.size_bytes, plain.allocated_bytes)
 
 
 def test_oldest_segments_give_way_to_the_budget(disk: SimulatedDisk) -> None:
@@ -131,14 +132,14 @@ def test_allocation_takes_the_space_of_retained_segments_under_a_quota(tmp_path:
     ids=["store size", "file system", "quota"],
 )
 def test_retention_is_limited(free_mib: int, quota_mib: int, used_mib: int, expected_mib: int) -> None:
-    storage = Storage(segment_size_bytes=MIB, memtable_size_bytes=MIB, store_size_bytes_max=40 * MIB)
+    layout = layout_of(Storage(segment_size_bytes=MIB, store_size_bytes_max=60 * MIB), 0)
     sizes = {"store": used_mib * MIB}
     for retained_bytes in (0, 20 * MIB):
         usage = DiskUsage(
             free_mib * MIB - retained_bytes, quota_mib * MIB, {**sizes, retained_name(1): retained_bytes}
         )
-        capacity = capacity_of(usage, storage)
-        assert retention_bytes(usage, capacity, storage, used_mib * MIB) == expected_mib * MIB
+        capacity = capacity_of(usage, layout)
+        assert retention_bytes(usage, capacity, layout, used_mib * MIB) == expected_mib * MIB
 
 
 class _RandomLog:
@@ -181,7 +182,7 @@ def test_index_serves_exactly_the_replayed_log(seed: int) -> None:
         if step == 40:
             log = opened(disk)
         elif step > 40 and rng.random() < 0.2:
-            log.truncate({0: EVERYTHING, 1: EVERYTHING}, EVERYTHING)
+            flush(log, {0: EVERYTHING, 1: EVERYTHING})
         shard = rng.choice(shards)
         entries = shard.replayed.entries
         known = [entry for entry in entries if entry.index]
@@ -202,13 +203,13 @@ def test_index_serves_exactly_the_replayed_log(seed: int) -> None:
 def test_rename_that_a_full_xfs_refuses_leaves_the_wal_usable(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path)
     log = opened(disk)
-    entries = [EntryRecord(0, index, 1, 1, b"v" * 5 * KIB) for index in (1, 2, 3)]
+    entries = [EntryRecord(0, index, 1, 1, b"v" * 3 * KIB) for index in (1, 2, 3)]
     log.write(entries[:1])
     log.write(entries[1:2])
     with patch("os.rename", side_effect=OSError(errno.ENOSPC, "No space left on device")):
         with pytest.raises(OutOfSpace):
             log.write(entries[2:])
-        assert log.truncate({0: 1}, EVERYTHING) == 1
+        assert flush(log, {0: 1}) == 1
     log.write(entries[2:])
     assert list(Wal(disk, SEGMENT_SIZE_BYTES).recover()) == entries[1:]
     disk.close_all()

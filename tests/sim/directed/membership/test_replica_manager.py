@@ -92,7 +92,7 @@ async def test_flush_during_replica_removal_keeps_pending_writes_not_yet_handed_
 
 
 @on_simulated_cluster()
-async def test_replica_removed_on_a_full_disk_keeps_its_rows_until_its_log_is_voided(
+async def test_replica_removed_on_a_stalled_disk_keeps_its_rows_until_its_log_is_voided(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """A log that continues from deleted rows would look corrupt, and the node could never start again."""
@@ -101,13 +101,12 @@ async def test_replica_removed_on_a_full_disk_keeps_its_rows_until_its_log_is_vo
     for _ in range(3):
         await kv.put("k", bytes(600_000))
     await node.storage.flusher.flush()
-    machine.disk.capacity_bytes = 0
-    while not node.storage.driver.writing_blocked:
-        await kv.put("k", bytes(100_000))
+    assert machine.log_worker is not None
+    machine.log_worker.hang()
+    await kv.put("k", "")
     node.membership.replica_manager.remove_replica(0)
     await asyncio.sleep(0.1)
     machine.lose_power()
-    machine.disk.capacity_bytes = 1 << 30
     machine.start()
     await cluster.until(
         lambda: cluster.node("n3").replicas[0].applied == cluster.node("n1").replicas[0].applied

@@ -202,7 +202,7 @@ async def test_partitioned_leader_reports_queued_writes_lag_and_failed_peers(nod
     shown = exposed(metrics_of(leader).read())
     assert value(shown, "kvnode_queue_length", queue="proposals") == 5
     assert value(shown, "kvnode_queue_fill_ratio", queue="proposals") == 5 / limits.PROPOSALS_PER_SHARD_MAX
-    assert value(shown, "kvnode_proposed_bytes") == leader.replicas[shard].proposals.size_bytes > 0
+    assert value(shown, "kvnode_proposed_bytes") == leader.storage.space.log.proposed_bytes() > 0
     peer = next(other for other in nodes.nodes if other != name)
     assert value(shown, "kvnode_replication_lag_entries", shard=str(shard), peer=peer) == 5
     await nodes.until(lambda: nodes.loop.time() > now + 4)

@@ -85,7 +85,7 @@ async def test_reload_defers_a_setting_that_depends_on_one_needing_a_restart(nod
         storage={
             "ballast_size_bytes": 0,
             "segment_size_bytes": 1 << 16,
-            "quota_bytes": 3 << 17,
+            "quota_bytes": 1 << 20,
             "flush_interval_s": 7.0,
         },
     )

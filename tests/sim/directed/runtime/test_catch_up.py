@@ -4,25 +4,25 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import nullcontext
+from functools import partial
 
 import pytest
 
 from kvapi.v1 import cluster_pb2
 from kvclient import AsyncClient, OutcomeUnknown
-from kvnode import limits
-from kvnode.runtime import flusher
 from kvnode.storage.disk import RETAINED_PREFIX
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.support.node_services import cluster_service
 
 MIB = 1 << 20
 VALUE = b"v" * 100_000
+on_cluster = partial(on_simulated_cluster, log_size_bytes=12 * MIB)
+"""Each node has room for 2 MiB of committed entries and 6 MiB of applied ones."""
 
 
 @pytest.fixture(autouse=True)
 def _retention(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SimulatedCluster, "wal_retention_bytes", 64 * MIB)
-    monkeypatch.setattr(limits, "APPLY_BACKLOG_SIZE_BYTES_MAX", 2 * MIB)
 
 
 def retained(cluster: SimulatedCluster, name: str) -> list[str]:
@@ -58,13 +58,13 @@ async def snapshots_to_catch_up(cluster: SimulatedCluster) -> int:
     return cluster.node("n3").peers.snapshots.installed
 
 
-@on_simulated_cluster()
+@on_cluster()
 async def test_healthy_cluster_retains_nothing(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     await write(cluster, kv, 30)
     assert not any(retained(cluster, name) for name in cluster.nodes)
 
 
-@on_simulated_cluster()
+@on_cluster()
 async def test_follower_catches_up_from_retained_segments_which_are_then_deleted(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
@@ -74,7 +74,7 @@ async def test_follower_catches_up_from_retained_segments_which_are_then_deleted
     await cluster.until(lambda: not any(retained(cluster, name) for name in cluster.nodes))
 
 
-@on_simulated_cluster()
+@on_cluster()
 async def test_successor_of_a_crashed_leader_serves_the_follower(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
@@ -85,7 +85,7 @@ async def test_successor_of_a_crashed_leader_serves_the_follower(
     assert cluster.node("n2").storage.catch_up.entries_read > 0
 
 
-@on_simulated_cluster()
+@on_cluster()
 async def test_new_leader_reports_what_a_down_follower_has_missed(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
@@ -100,7 +100,7 @@ async def test_new_leader_reports_what_a_down_follower_has_missed(
     assert dict(shard.lag) == {"n1": 0, "n3": shard.last_index - last_index}
 
 
-@on_simulated_cluster(shards=8)
+@on_cluster(shards=8)
 async def test_shards_that_ask_together_share_the_reads_of_the_wal(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -115,14 +115,15 @@ async def test_shards_that_ask_together_share_the_reads_of_the_wal(
 
     monkeypatch.setattr(disk, "read", read_and_count)
     node = cluster.node("n1")
-    for shard in node.replicas:
+    for shard, replica in node.replicas.items():
+        replica.raft.progress["n3"].next = replica.raft.log.offset  # These entries lie close together.
         node.storage.catch_up.want_window(shard, "n3")
     await asyncio.sleep(1)
     assert 0 < len(blocks) == len(set(blocks)) < len(node.replicas)
     assert await snapshots_to_catch_up(cluster) == 0
 
 
-@on_simulated_cluster()
+@on_cluster()
 async def test_corrupt_retained_segment_leads_to_a_snapshot(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
@@ -131,7 +132,7 @@ async def test_corrupt_retained_segment_leads_to_a_snapshot(
     assert await snapshots_to_catch_up(cluster) == 1
 
 
-@on_simulated_cluster()
+@on_cluster()
 async def test_follower_that_cannot_apply_receives_only_a_few_windows(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -148,7 +149,7 @@ async def test_follower_that_cannot_apply_receives_only_a_few_windows(
 
 
 @pytest.mark.parametrize("stalled", [("n3",), ("n2", "n3")])
-@on_simulated_cluster(shards=4)
+@on_cluster(shards=4)
 async def test_followers_with_stalled_stores_fall_behind_instead_of_collecting_entries(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch, stalled: tuple[str, ...]
 ) -> None:
@@ -167,7 +168,7 @@ async def test_followers_with_stalled_stores_fall_behind_instead_of_collecting_e
     assert cluster.node("n3").peers.snapshots.installed == 0
 
 
-@on_simulated_cluster()
+@on_cluster()
 async def test_follower_that_awaits_a_repair_gets_a_snapshot(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
@@ -177,20 +178,18 @@ async def test_follower_that_awaits_a_repair_gets_a_snapshot(
     await cluster.until(lambda: cluster.node("n3").peers.snapshots.installed)
 
 
-@on_simulated_cluster()
+@on_cluster()
 async def test_overwrites_trigger_a_flush_although_the_memtable_stays_small(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(flusher, "PAUSE_SIZE_BYTES_MIN", 0)
     node = cluster.node("n3")
-    node.storage.flusher.memtable_size_bytes = 3 * len(VALUE)
-    for _ in range(13):
+    for _ in range(33):
         await kv.put("key", VALUE)
     await cluster.until(lambda: node.replicas[0].flushed, within=1.0)
 
 
 @pytest.mark.parametrize("need", ["flush", "segment", "compaction", "none"])
-@on_simulated_cluster()
+@on_cluster()
 async def test_retained_segments_yield_when_another_program_fills_the_disk(
     cluster: SimulatedCluster, kv: AsyncClient, need: str
 ) -> None:
@@ -200,8 +199,8 @@ async def test_retained_segments_yield_when_another_program_fills_the_disk(
     sim = cluster.nodes["n1"]
     storage = cluster.node("n1").storage
     assert sim.group is not None
-    size_bytes = sum(sim.disk.usage().sizes.values()) + sim.store.size_bytes
-    sim.limit_disk(size_bytes + (4 * MIB if need == "compaction" else 0))
+    sim.limit_disk(1024 * MIB)
+    sim.limit_disk(1024 * MIB - sim.disk.free_bytes() + (4 * MIB if need == "compaction" else 0))
     if need == "flush":
         assert await sim.group.create_task(storage.flusher.flush(), name="flush")
     elif need == "segment":
@@ -215,7 +214,7 @@ async def test_retained_segments_yield_when_another_program_fills_the_disk(
 
 
 @pytest.mark.parametrize(("restarted", "snapshots"), [(["n1"], 0), (["n1", "n2"], 1)])
-@on_simulated_cluster()
+@on_cluster()
 async def test_follower_needs_a_snapshot_only_if_its_leader_has_restarted_meanwhile(
     cluster: SimulatedCluster, kv: AsyncClient, restarted: list[str], snapshots: int
 ) -> None:

@@ -4,17 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
-import pytest
-
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient
 from kvnode.node import Node
 from kvnode.runtime.wal_replay import ALIVE_RECORD
 from kvnode.shard.pending_rows import LOCAL
-from kvnode.storage import wal
 from kvnode.storage.records import NodeRecord
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
-from tests.sim.directed.steps import outcome
 from tests.sim.machine import EPOCH_MS, LOCAL_END
 
 EVENTUAL_PUT = kv_pb2.PutRequest(key=b"e", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
@@ -96,40 +92,3 @@ async def test_pending_rows_are_deleted_after_a_snapshot_has_sequenced_them(
     replica.awaits_repair = False
     await asyncio.sleep(cluster.config.storage.flush_interval_s + 1)
     assert not list(node.env.store.scan(0, LOCAL, LOCAL_END))
-
-
-@pytest.mark.interpreted
-@on_simulated_cluster()
-async def test_entries_above_the_limit_are_not_rewritten(
-    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(wal, "_CHEAP_COPY_BYTES_MAX", 1_000)
-    node = cluster.node("n1")
-    cluster.cut_off("n1")
-    await outcome(cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"k", value=bytes(2_000)), timeout=3))
-    await fill_segments(node)
-    for _ in range(2):
-        await node.storage.flusher.flush()
-        await asyncio.sleep(0.5)
-    assert node.core.wal.pinned_by == [0]
-
-
-@on_simulated_cluster()
-async def test_entries_that_find_the_disk_full_do_not_block_the_removal(
-    cluster: SimulatedCluster, kv: AsyncClient
-) -> None:
-    node = cluster.node("n1")
-    replica = node.replicas[0]
-    disk = cluster.nodes["n1"].disk
-    cluster.cut_off("n1")
-    large_put = kv_pb2.PutRequest(key=b"uncommitted", value=bytes(500_000))
-    await asyncio.gather(*(outcome(cluster.stub("n1").Put(large_put, timeout=1)) for _ in range(6)))
-    await node.storage.flusher.flush()
-    replica.raft._entries_saved = replica.flushed  # This queues the entries for the WAL again.
-    disk.capacity_bytes -= disk.free_bytes()
-    await cluster.until(lambda: node.storage.driver.writing_blocked)
-    node.membership.replica_manager.remove_replica(0)
-    await cluster.until(lambda: node.core.replica_set.stored.get(0) is not replica)
-    cluster.nodes["n1"].lose_power()
-    cluster.nodes["n1"].start()
-    assert cluster.node("n1").replicas[0].raft.log.last_index == 0

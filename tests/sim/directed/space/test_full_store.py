@@ -18,10 +18,9 @@ from kvclient.errors import NoSpace
 from kvnode import limits
 from kvnode.peer.snapshots import ABANDONED_AFTER
 from kvnode.runtime.wal_replay import ALIVE_RECORD
-from kvnode.storage.disk import OutOfSpace
 from kvnode.storage.records import NodeRecord
 from kvnode.storage.snapshot import encode_chunks
-from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.cluster import SimulatedCluster, on_small_cluster
 from tests.sim.directed.steps import outcome, remove
 from tests.sim.workloads.txn import spread
 from tests.support.values import bytes_of
@@ -79,7 +78,7 @@ async def empty(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str], **o
 
 @pytest.mark.slow
 @pytest.mark.parametrize("consistency", ["strong", "eventual"])
-@on_simulated_cluster(shards=2)
+@on_small_cluster(shards=2)
 async def test_full_store_is_emptied_by_deletes(
     cluster: SimulatedCluster, kv: AsyncClient, consistency: str
 ) -> None:
@@ -92,7 +91,7 @@ async def test_full_store_is_emptied_by_deletes(
 
 
 @pytest.mark.slow
-@on_simulated_cluster(shards=2)
+@on_small_cluster(shards=2)
 async def test_full_store_rejects_every_write_that_adds_data(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
@@ -123,7 +122,7 @@ async def test_full_store_rejects_every_write_that_adds_data(
 
 
 @pytest.mark.slow
-@on_simulated_cluster(shards=2)
+@on_small_cluster(shards=2)
 async def test_full_store_keeps_transactions_locks_and_elections_working(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
@@ -145,7 +144,7 @@ async def test_full_store_keeps_transactions_locks_and_elections_working(
     assert await kv.count(prefix="fill/") == len(keys) - 8
 
 
-@on_simulated_cluster(nodes=1)
+@on_small_cluster(nodes=1)
 async def test_full_store_is_emptied_by_expiry(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """Keys expire while the store is full, without any client request."""
     await limit(cluster, SMALL)
@@ -156,7 +155,7 @@ async def test_full_store_is_emptied_by_expiry(cluster: SimulatedCluster, kv: As
 
 
 @pytest.mark.slow
-@on_simulated_cluster(nodes=1)
+@on_small_cluster(nodes=1)
 async def test_full_store_truncates_its_wal_under_continuous_deletes(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
@@ -176,18 +175,15 @@ async def test_full_store_truncates_its_wal_under_continuous_deletes(
 
 
 @pytest.mark.slow
-@on_simulated_cluster()
+@on_small_cluster()
 async def test_uncollected_tombstones_cannot_use_up_the_reserve(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """A follower that accepts no entries blocks garbage collection.
-
-    Deletes of missing keys are then rejected, and deletes of existing keys still succeed.
-    """
+    """Deletes of missing keys are rejected, and deletes of existing keys still succeed."""
     await limit(cluster, SMALL)
     keys = await fill(kv)
-    follower = next(name for name in cluster.nodes if name != cluster.leader().name)
-    cluster.node(follower).replicas[0].installing = True
+    for name in cluster.nodes:
+        cluster.node(name).storage.shard_gc._collect_tombstones = lambda *_: None  # type: ignore[method-assign]
 
     async def delete_missing_keys() -> None:
         for number in range(0, 2000, 20):
@@ -199,7 +195,7 @@ async def test_uncollected_tombstones_cannot_use_up_the_reserve(
     assert await kv.delete(keys[0])
 
 
-@on_simulated_cluster()
+@on_small_cluster()
 async def test_leader_with_room_does_not_fill_a_majority(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """The leader respects the followers' limits, so that they can still commit deletes."""
     await limit(cluster, SMALL, "n2", "n3")
@@ -210,7 +206,7 @@ async def test_leader_with_room_does_not_fill_a_majority(cluster: SimulatedClust
 
 
 @pytest.mark.slow
-@on_simulated_cluster()
+@on_small_cluster()
 async def test_one_small_node_falls_behind_and_catches_up_after_deletes(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
@@ -227,7 +223,7 @@ async def test_one_small_node_falls_behind_and_catches_up_after_deletes(
 
 
 @pytest.mark.slow
-@on_simulated_cluster()
+@on_small_cluster()
 async def test_follower_without_room_for_a_snapshot_installs_one_after_deletes(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
@@ -245,7 +241,7 @@ async def test_follower_without_room_for_a_snapshot_installs_one_after_deletes(
 
 
 @pytest.mark.interpreted
-@on_simulated_cluster()
+@on_small_cluster()
 async def test_snapshot_waiting_for_wal_space_does_not_block_flushes(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
@@ -278,30 +274,7 @@ async def test_snapshot_waiting_for_wal_space_does_not_block_flushes(
     assert version.value == b"new"
 
 
-@pytest.mark.slow
-@on_simulated_cluster(nodes=1)
-async def test_node_restarted_on_an_exhausted_disk_recovers_by_itself(
-    cluster: SimulatedCluster, kv: AsyncClient
-) -> None:
-    """Another program has taken the space for the next WAL segment, and the only segment fills up."""
-    sim = cluster.nodes["n1"]
-    await limit(cluster, SMALL)
-    keys = await fill(kv)
-    sim.kill("the test")
-    sim.disk.remove("log-spare")
-    sim.limit_disk(SMALL - sim.disk.free_bytes() + MIB // 4)
-    sim.start()
-    await cluster.until(lambda: sim.node is not None)
-    log = cluster.node("n1").core.wal
-    first = log.active_segment
-    while log.active_segment == first:
-        await eventually(lambda: kv.delete("x" * 400))
-    for key in keys:
-        await eventually(lambda key=key: kv.delete(key))  # type: ignore[misc]
-    await eventually(lambda: kv.put("again", "1"))
-
-
-@on_simulated_cluster(nodes=1)
+@on_small_cluster(nodes=1, log_size_bytes=4 * MIB)
 async def test_deletes_are_accepted_while_flushes_do_not_fit(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
@@ -317,23 +290,7 @@ async def test_deletes_are_accepted_while_flushes_do_not_fit(
     await eventually(lambda: kv.put("again", "1"))
 
 
-@on_simulated_cluster(nodes=1)
-async def test_node_starts_although_its_wal_is_full(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-    """The node has written small records until no more fit, and the disk has no free space."""
-    sim = cluster.nodes["n1"]
-    await kv.put("key", "value")
-    log = cluster.node("n1").core.wal
-    await limit(cluster, 0)
-    for size_bytes in (20_000, 1):
-        with suppress(OutOfSpace):
-            while True:
-                log.write([NodeRecord(ALIVE_RECORD, b"1".ljust(size_bytes))])
-    sim.kill("the test")
-    sim.start()
-    await cluster.until(lambda: sim.node is not None, within=5)
-
-
-@on_simulated_cluster(nodes=1)
+@on_small_cluster(nodes=1)
 async def test_store_without_a_usable_limit_names_the_settings(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
@@ -341,10 +298,10 @@ async def test_store_without_a_usable_limit_names_the_settings(
     await limit(cluster, 2 * MIB + 10_000)
     with pytest.raises(NoSpace, match=r"storage\.segment_size_bytes.*storage\.ballast_size_bytes") as raised:
         await kv.put("key", VALUE)
-    assert "Lower those settings, or enlarge the file system" in str(raised.value)
+    assert "or enlarge the file system" in str(raised.value)
 
 
-@on_simulated_cluster(nodes=1)
+@on_small_cluster(nodes=1, log_size_bytes=4 * MIB)
 async def test_lease_revocation_waits_for_a_lagging_flush(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """The revocation's deletes would make the next flush larger than the free space."""
     stub = cluster.stub("n1")
@@ -360,7 +317,7 @@ async def test_lease_revocation_waits_for_a_lagging_flush(cluster: SimulatedClus
     assert (await revocation).found
 
 
-@on_simulated_cluster(nodes=4, shards=4)
+@on_small_cluster(nodes=4, shards=4)
 async def test_replica_is_removed_although_its_rows_cannot_be_deleted_immediately(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
@@ -378,7 +335,7 @@ async def test_replica_is_removed_although_its_rows_cannot_be_deleted_immediatel
 
 
 @pytest.mark.slow
-@on_simulated_cluster(shards=2)
+@on_small_cluster(shards=2)
 async def test_node_short_of_space_stages_one_snapshot_at_a_time(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
@@ -409,7 +366,7 @@ async def test_node_short_of_space_stages_one_snapshot_at_a_time(
     assert await offer(1) == [1]
 
 
-@on_simulated_cluster()
+@on_small_cluster()
 async def test_leader_transfers_leadership_for_a_write_that_fits_only_on_the_followers(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
@@ -420,7 +377,7 @@ async def test_leader_transfers_leadership_for_a_write_that_fits_only_on_the_fol
     assert cluster.node("n1").storage.space.is_full
 
 
-@on_simulated_cluster(shards=2)
+@on_small_cluster(shards=2)
 async def test_retry_gets_its_first_answer_from_a_full_store(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
@@ -448,3 +405,18 @@ async def test_retry_gets_its_first_answer_from_a_full_store(
         new = kv_pb2.PutRequest(key=b"k", request=ids[5])
         assert await outcome(cluster.stub(node).Put(new, timeout=5)) == "NO_SPACE"
         assert await answers(node) == first
+
+
+@on_small_cluster(nodes=1)
+async def test_node_restarts_and_is_emptied_after_another_program_has_filled_the_disk(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    sim = cluster.nodes["n1"]
+    await limit(cluster, SMALL)
+    keys = await fill(kv)
+    sim.limit_disk(SMALL - sim.disk.free_bytes() + MIB // 16)
+    for _ in range(2000):
+        cluster.node("n1").core.wal.write([NodeRecord(ALIVE_RECORD, b"1".ljust(4000))])
+    sim.kill("the test")
+    sim.start()
+    await empty(cluster, kv, keys)

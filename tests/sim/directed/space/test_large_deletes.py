@@ -17,7 +17,7 @@ import pytest
 
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, Delete, KvError, Put
-from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.cluster import SimulatedCluster, on_small_cluster
 from tests.sim.directed.etcd.caller import ALL, PREFIX, Caller, EtcdError, create
 
 pytestmark = pytest.mark.slow
@@ -126,7 +126,7 @@ DELETES: dict[str, Callable[[Caller, AsyncClient, list[bytes]], Awaitable[object
 
 
 @pytest.mark.parametrize("way", DELETES)
-@on_simulated_cluster(nodes=1)
+@on_small_cluster(nodes=1)
 async def test_writes_resume_after_all_keys_of_a_full_keyspace_are_deleted(
     cluster: SimulatedCluster, kv: AsyncClient, way: str
 ) -> None:
@@ -136,7 +136,7 @@ async def test_writes_resume_after_all_keys_of_a_full_keyspace_are_deleted(
     assert await kv.count(prefix=PREFIX) == 0
 
 
-@on_simulated_cluster()
+@on_small_cluster()
 async def test_all_replicas_of_a_full_keyspace_survive_a_large_delete(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
@@ -145,7 +145,7 @@ async def test_all_replicas_of_a_full_keyspace_survive_a_large_delete(
     await assert_recovery(cluster, kv)
 
 
-@on_simulated_cluster(nodes=1)
+@on_small_cluster(nodes=1)
 async def test_writes_resume_after_a_native_lease_of_a_full_keyspace_is_revoked(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
@@ -167,7 +167,7 @@ OVERWRITES: dict[str, Callable[[Caller, AsyncClient, list[bytes]], Awaitable[obj
 
 
 @pytest.mark.parametrize("way", OVERWRITES)
-@on_simulated_cluster(nodes=1)
+@on_small_cluster(nodes=1)
 async def test_writes_continue_after_small_puts_replace_the_values_of_a_nearly_full_keyspace(
     cluster: SimulatedCluster, kv: AsyncClient, way: str
 ) -> None:
@@ -180,7 +180,7 @@ async def test_writes_continue_after_small_puts_replace_the_values_of_a_nearly_f
 
 @pytest.mark.parametrize("clients", ["one client", "many clients"])
 @pytest.mark.parametrize("way", ["previous", "txn"])
-@on_simulated_cluster(nodes=1)
+@on_small_cluster(nodes=1)
 async def test_writes_resume_after_all_keys_of_a_full_store_are_popped(
     cluster: SimulatedCluster, kv: AsyncClient, way: str, clients: str
 ) -> None:

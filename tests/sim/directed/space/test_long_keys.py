@@ -9,7 +9,7 @@ import pytest
 
 from kvclient import AsyncClient
 from kvclient.errors import NoSpace
-from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.cluster import SimulatedCluster, on_small_cluster
 from tests.sim.directed.etcd.caller import EtcdError, create
 from tests.sim.directed.space.test_full_store import SMALL, limit
 
@@ -17,7 +17,7 @@ KEY = b"k" * 4000
 
 
 @pytest.mark.parametrize("kind", ["put", "eventual put", "increment", "etcd put"])
-@on_simulated_cluster(nodes=1)
+@on_small_cluster(nodes=1)
 async def test_long_key_is_rejected_if_its_links_do_not_fit(
     cluster: SimulatedCluster, kv: AsyncClient, kind: str
 ) -> None:

@@ -11,7 +11,7 @@ import pytest
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient
 from kvclient.errors import NoSpace
-from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.cluster import SimulatedCluster, on_small_cluster
 from tests.sim.directed.etcd.caller import PREFIX, create
 from tests.sim.directed.space.test_full_store import MIB, SMALL, VALUE, empty, fill, limit
 
@@ -29,8 +29,11 @@ async def fill_with_pending_writes(
                 kv_pb2.PutRequest(key=key.encode(), value=value, consistency=kv_pb2.CONSISTENCY_EVENTUAL),
                 timeout=2,
             )
-        except grpc.RpcError:
-            break
+        except grpc.RpcError as error:
+            if "must flush" not in error.details():
+                break
+            await asyncio.sleep(0.05)
+            continue
         keys.append(key)
         await asyncio.sleep(0.05)
     return keys
@@ -70,7 +73,7 @@ async def drain(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str], pre
 
 
 @pytest.mark.slow
-@on_simulated_cluster(shards=2)
+@on_small_cluster(shards=2)
 async def test_writes_of_a_returning_node_wait_until_a_full_majority_has_room(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
@@ -93,7 +96,7 @@ async def test_writes_of_a_returning_node_wait_until_a_full_majority_has_room(
 
 
 @pytest.mark.slow
-@on_simulated_cluster(shards=2)
+@on_small_cluster(shards=2)
 async def test_nodes_that_are_all_full_of_pending_writes_can_be_emptied(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
@@ -109,7 +112,7 @@ async def test_nodes_that_are_all_full_of_pending_writes_can_be_emptied(
 
 
 @pytest.mark.slow
-@on_simulated_cluster()
+@on_small_cluster()
 async def test_pending_writes_do_not_block_gc_of_the_tombstones_that_take_their_space(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
@@ -136,7 +139,7 @@ async def test_pending_writes_do_not_block_gc_of_the_tombstones_that_take_their_
 
 
 @pytest.mark.parametrize("is_flushed", [False, True])
-@on_simulated_cluster()
+@on_small_cluster()
 async def test_pending_writes_count_once(
     cluster: SimulatedCluster, kv: AsyncClient, is_flushed: bool
 ) -> None:
@@ -152,17 +155,16 @@ async def test_pending_writes_count_once(
 
 
 @pytest.mark.slow
-@on_simulated_cluster()
+@on_small_cluster()
 async def test_partitioned_node_with_an_uncommitted_entry_keeps_its_reserve(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The entry blocks WAL truncation, and the node needs WAL space to learn the entry's outcome."""
+    """The entry stays in the WAL, and the node needs WAL space to learn the entry's outcome."""
     await limit(cluster, 10 * MIB)
     cluster.cut_off("n1")
     with pytest.raises(grpc.RpcError):
         await cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"uncommitted"), timeout=1)
     pending = await fill_with_pending_writes(cluster, "n1")
-    assert not cluster.node("n1").core.wal.needs_truncation
     assert_reserve_is_left(cluster)
     cluster.network.heal()
     await drain(cluster, kv, pending)
@@ -173,7 +175,7 @@ async def test_partitioned_node_with_an_uncommitted_entry_keeps_its_reserve(
     ("in_keyspace", "disk_size_bytes", "size_bytes", "writers"),
     [(False, SMALL, 200_000, 12), (True, SMALL, 200_000, 12), (True, 8 * MIB, 300_000, 24)],
 )
-@on_simulated_cluster()
+@on_small_cluster()
 async def test_burst_of_eventual_writes_leaves_room_for_their_flush(
     cluster: SimulatedCluster,
     kv: AsyncClient,

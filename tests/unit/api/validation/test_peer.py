@@ -32,7 +32,6 @@ from kvnode.codec.messages import (
 )
 from kvnode.errors import InvalidRequest
 from kvnode.routing.shard_map import make_shard_map
-from kvnode.shard.proposals import ProposalBytes
 from kvnode.shard.replica import Replica
 from kvnode.storage.memtable import Table
 from kvnode.types import HardState, Origin
@@ -63,7 +62,6 @@ def make_validator() -> PeerValidator:
         raft.rng,
         int,
         0.0,
-        ProposalBytes(),
         lambda replica: None,
     )
     replica.raft = raft

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvnode.shard.replica import Replica
-from kvnode.storage.capacity import capacity_of
+from kvnode.space.capacity import Layout, capacity_of
 from kvnode.storage.disk import Disk
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import Store, StoreUsage
 from kvnode.types import Shard
-
-if TYPE_CHECKING:
-    from kvnode.config.settings import Storage
 
 FLUSH_SIZE_BYTES_MIN: Final = 16 * 1024
 """The minimum size for which a flush is started early."""
@@ -49,12 +46,13 @@ class FileGrowth:
 class SpaceMeasurements:
     """The latest measurements of this node's disk space. `Space` refreshes them, and decides what follows."""
 
-    def __init__(self, storage: Storage, disk: Disk, store: Store, tables: Mapping[Shard, Table]) -> None:
+    def __init__(self, layout: Layout, disk: Disk, store: Store, tables: Mapping[Shard, Table]) -> None:
+        self._layout = layout
         self._disk = disk
         self._store = store
         self._tables = tables
         self.disk_usage = self._disk.usage()
-        self.capacity = capacity_of(self.disk_usage, storage)
+        self.capacity = capacity_of(self.disk_usage, self._layout)
         self._last_capacity = self.capacity
         self.usage = self._store.usage()
         self.used_bytes = 0
@@ -68,10 +66,10 @@ class SpaceMeasurements:
         self._file_growth = FileGrowth(self.usage)
         self.has_unusable_pages = False
 
-    def measure_disk(self, storage: Storage) -> None:
+    def measure_disk(self) -> None:
         """Update `disk_usage` and `capacity`."""
         self.disk_usage = self._disk.usage()
-        capacity = capacity_of(self.disk_usage, storage)
+        capacity = capacity_of(self.disk_usage, self._layout)
         # A file that another thread creates during a measurement can look like lost space, so a loss counts
         # only when it is seen twice.
         self.capacity = max(capacity, self._last_capacity)
@@ -108,8 +106,8 @@ class SpaceMeasurements:
 
     def flush_size_bytes_max(self) -> int:
         """Return the size at which a flush should start, given the space that is left."""
-        room_bytes = max(self.capacity.size_bytes - self.usage.used_bytes, self.capacity.reserve_bytes)
-        # Freed pages become reusable only two commits later, and the WAL may occupy half of the reserve.
+        room_bytes = max(self.capacity.size_bytes - self.usage.used_bytes, self.capacity.reserve_bytes // 2)
+        # A flush may grow to 7/16 of the room. Two must fit, because freed pages are reusable two commits later.
         return max(room_bytes // 8, FLUSH_SIZE_BYTES_MIN)
 
     def flush_slack_bytes(self) -> int:

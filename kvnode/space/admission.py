@@ -3,24 +3,16 @@
 from __future__ import annotations
 
 from enum import Enum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from kvapi.v1.failure_detection_pb2 import SpaceReport
-from kvnode.runtime.space_measurements import FLUSH_SIZE_BYTES_MIN, SpaceMeasurements
 from kvnode.shard.space_budget import Growth
+from kvnode.space.capacity import Layout, advice_for, explain_minimum, mib
+from kvnode.space.measurements import FLUSH_SIZE_BYTES_MIN, SpaceMeasurements
 from kvnode.types import NodeName
-
-if TYPE_CHECKING:
-    from kvnode.config.settings import Storage
 
 STILL_WORKS: Final = (
     "Writes that add data are rejected until there is room; reads, deletes and expiry still work"
 )
-
-
-def mib(size_bytes: int) -> str:
-    """Format a size for an error message."""
-    return f"{size_bytes / 2**20:,.1f} MiB"
 
 
 class Admission(Enum):
@@ -59,46 +51,14 @@ def admission_of(
     return Admission.WAIT_FOR_FLUSH if is_flush_behind else Admission.ACCEPT
 
 
-class PeerHeadroom:
-    """The bytes that a leader may admit before the next report of a peer that is nearly full."""
-
-    def __init__(self, report: SpaceReport) -> None:
-        self.admitted_bytes = 0
-        self._admitted_bytes_max: int = 0 if report.is_full else max(1, report.headroom_bytes // 2)
-        """Only half of the headroom, because other leaders get the same report."""
-        self.lag_bytes_max: int = report.headroom_bytes // 2 + report.allowance_bytes // 4
-        """The size of the entries that the peer may have to take at once. Its report omits them."""
-        self.write_bytes_max: int = 3 * report.headroom_bytes // 4 + report.allowance_bytes
-        """The headroom and a quarter of the reserve, because the allowance is a quarter of both."""
-
-    def has_room(self, size_bytes: int, lag_bytes: int) -> bool:
-        """Return True if the peer can take a write after the entries of `lag_bytes` that it lacks."""
-        return (
-            self.admitted_bytes < self._admitted_bytes_max
-            and lag_bytes <= self.lag_bytes_max
-            and self.admitted_bytes + lag_bytes + size_bytes <= self.write_bytes_max
-        )
-
-
-def explain_full(
-    me: NodeName,
-    measured: SpaceMeasurements,
-    storage: Storage,
-    *,
-    has_flush_failed: bool,
-    pinned_log_bytes: int,
-) -> str:
+def explain_full(me: NodeName, measured: SpaceMeasurements, layout: Layout, *, has_flush_failed: bool) -> str:
     """Return the message that says why the node is full, and what the operator can do."""
     capacity = measured.capacity
     message = f"{me} is full: its store uses {mib(measured.used_bytes)}, and {capacity.bound} limits it to "
     message += mib(capacity.limit_bytes)
-    advice = "enlarge the file system" if capacity.bound == "the file system" else f"raise {capacity.bound}"
-    if capacity.is_too_small:
-        return (
-            f"{message}, because the WAL takes twice storage.segment_size_bytes "
-            f"({mib(storage.segment_size_bytes)}) and the ballast takes storage.ballast_size_bytes "
-            f"({mib(storage.ballast_size_bytes)}). Lower those settings, or {advice}"
-        )
+    advice = advice_for(capacity.bound)
+    if capacity.size_bytes < layout.log_bytes:  # Deleting keys cannot help.
+        return f"{message}, because its data directory needs {explain_minimum(layout)}, or {advice}"
     if measured.has_unusable_pages and measured.used_bytes < capacity.limit_bytes:
         message += (
             f", but its file has grown to {mib(measured.usage.file_bytes)} "
@@ -107,6 +67,4 @@ def explain_full(
         advice = f"end running backups, run kvctl node compact, or {advice}"
     elif has_flush_failed:
         message += ", but its last flush did not fit"
-    elif pinned_log_bytes:
-        message += f", but its WAL takes another {mib(pinned_log_bytes)} until all its shards commit again"
     return f"{message}. {STILL_WORKS}. Delete keys, or {advice}"

@@ -1,0 +1,1 @@
+"""Accounts for disk space, and decides what fits."""
