@@ -7,6 +7,7 @@ import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
+from kvnode.memory_budget import AMPLE_BYTES
 from kvnode.observability.recorder import Later
 from kvnode.observability.stages import Clock
 from kvnode.observability.tracing import Tracing
@@ -66,5 +67,7 @@ class Environment:
     """Returns the exact monotonic time, if the event loop caches its own time for a whole iteration."""
     cpu_time: Clock = lambda: 0.0
     """Returns the CPU seconds that the calling thread has used."""
+    memory_bytes: int = AMPLE_BYTES
+    """The memory that the system offers to the node."""
     io_budget: IoBudget = field(default_factory=IoBudget)
     """The budget that the store shares with the node's other background work."""

@@ -36,6 +36,7 @@ from kvnode.membership.identity import load_cluster_map, next_incarnation
 from kvnode.membership.replica_manager import ReplicaManager, ReplicaSet
 from kvnode.membership.replica_mover import ReplicaMover
 from kvnode.membership.split_restore import SplitRestoreDetector
+from kvnode.memory_budget import MemoryBudget
 from kvnode.observability.activity import Activity
 from kvnode.observability.background_spans import BackgroundTracer
 from kvnode.observability.rpc import RpcInstrumentation
@@ -109,6 +110,7 @@ class Core:
     """The cluster map at the start. `Node.map` has the newest one."""
     identity: Identity
     me: Origin
+    memory: MemoryBudget
     layout: Layout
     wal: Wal
     clock: NodeClock
@@ -132,7 +134,8 @@ def recover(
     The replayed records are returned separately, so that they can be freed once the node is built.
     """
     usage = env.disk.usage()
-    layout = layout_of(config.storage, directory_size(usage)[0])
+    memory = config.node.memory_budget(env.memory_bytes)
+    layout = layout_of(config.storage, directory_size(usage)[0], memory.log_bytes)
     check_new_directory(usage, layout, str(config.node.data_dir))
     wal = Wal(env.disk, layout.segment_bytes, layout.wal_bytes, env.stage_clock)
     recovered = replay(env.watch_replay(wal.recover()))
@@ -156,6 +159,7 @@ def recover(
         first_map=cluster_map,
         identity=identity,
         me=me,
+        memory=memory,
         layout=layout,
         wal=wal,
         clock=clock,

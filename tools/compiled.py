@@ -98,6 +98,7 @@ SERVER = (
     "kvnode/invariant.py",
     "kvnode/limits.py",
     "kvnode/rules.py",
+    "kvnode/memory_budget.py",
     "kvnode/observability/activity.py",
     "kvnode/observability/key_sample.py",
     "kvnode/observability/outcomes.py",

@@ -48,6 +48,7 @@ from kvnode.config.sources import (
     to_config_error,
 )
 from kvnode.limits import ACKS_MAX, NODES_MAX, SHARDS_MAX
+from kvnode.memory_budget import SIZE_BYTES_MIN, MemoryBudget
 from kvnode.space.capacity import explain_minimum, layout_of
 
 __all__ = ["Cluster", "Config", "ConfigError", "Node"]
@@ -134,6 +135,12 @@ class Node(Section):
     The two interoperate.
     """
 
+    memory_bytes: Size = Field(default=0, ge=0)
+    """The memory from which the node sizes all its buffers, without the page cache. We advise 512 MiB.
+
+    The node never plans for more than the limit of its control group, or three quarters of the host's memory.
+    With 0, it plans for exactly that. Set it if other programs need that memory.
+    """
     zone: str = Field(default="", max_length=63)
     """The node's failure domain, such as a rack, a data centre or a shared host.
 
@@ -147,6 +154,10 @@ class Node(Section):
     their nodes, as in Kubernetes. The parent of `data_dir` must be writable and on the same file system.
     A directory that contains other files is never deleted.
     """
+
+    def memory_budget(self, available_bytes: int) -> MemoryBudget:
+        """Return the budget of a process to which the system offers `available_bytes`."""
+        return MemoryBudget(min(self.memory_bytes or available_bytes, available_bytes))
 
     @field_validator("advertise", mode="after")
     @classmethod
@@ -839,6 +850,9 @@ def _check_timings(config: Config) -> Iterator[tuple[str, str]]:
 
 
 def _check_sizes(config: Config) -> Iterator[tuple[str, str]]:
+    if 0 < config.node.memory_bytes < SIZE_BYTES_MIN:
+        rule = f"0 or at least {SIZE_BYTES_MIN // MIB} MiB"
+        yield "node.memory_bytes", f"is {config.node.memory_bytes}, but must be {rule}"
     storage = config.storage
     layout = layout_of(storage, 0)
     if 0 < storage.quota_bytes < layout.directory_bytes_min:

@@ -74,6 +74,7 @@ from kvnode.storage.directory import (
 )
 from kvnode.storage.disk import OutOfSpace, RealDisk
 from kvnode.storage.io_budget import IoBudget
+from kvnode.storage.read_ahead import memory_bytes
 from kvnode.storage.store import LmdbStore
 from kvnode.types import Seconds
 
@@ -420,6 +421,7 @@ class Process:
             watch_replay=partial(report_replay_progress, notifier=self._notifier),
             monotonic=time.monotonic,
             cpu_time=time.thread_time,
+            memory_bytes=memory_bytes(),
             io_budget=io_budget,
         )
 

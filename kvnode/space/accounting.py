@@ -1,8 +1,8 @@
 """Accounts for disk space: decides which writes fit, and when to flush early (invariant 31, ADR 22).
 
 A node is *full* when the bytes in use reach its *limit*. It then rejects writes that add data, but does
-everything else. At its *floor*, it no longer takes such entries from its leaders, and is *stuck*. Being *out of
-space* (`Driver.out_of_space`) is the last line of defence, for a disk that another program has filled.
+everything else. At its *floor*, it no longer takes such entries from its leaders, and is *stuck*. Being *out
+of space* (`Driver.out_of_space`) is the last line of defence, for a disk that another program has filled.
 
 `capacity` derives the thresholds, `measurements` measures, and `admission`, `log_budget` and `peers` have the
 rules. `Space` connects them, and counts what the node has accepted since the last measurement.

@@ -10,11 +10,11 @@ from typing import Final, NamedTuple, Protocol
 
 from kvnode.errors import UnusableDirectory
 from kvnode.invariant import invariant
+from kvnode.limits import LOG_SIZE_BYTES_MAX
 from kvnode.storage import wal
 from kvnode.storage.directory import STORE_NAME
 from kvnode.storage.disk import BALLAST_NAME, DiskUsage
 
-LOG_SIZE_BYTES_DEFAULT: Final = 96 * 1024 * 1024
 CHEAP_BACKLOG_BYTES: Final = 16 * 1024 * 1024
 """A backlog of this size is worth retaining in the WAL, however small the store is."""
 _LOG_SEGMENTS_MAX: Final = 24
@@ -73,7 +73,7 @@ class Layout:
 
 
 def layout_of(
-    storage: StorageSettings, directory_bytes: int, memory_bytes: int = LOG_SIZE_BYTES_DEFAULT
+    storage: StorageSettings, directory_bytes: int, memory_bytes: int = LOG_SIZE_BYTES_MAX
 ) -> Layout:
     """Return the layout for a directory, or the smallest one if `directory_bytes` is 0.
 
@@ -144,7 +144,7 @@ class Capacity(NamedTuple):
 
     @property
     def promised_bytes(self) -> int:
-        """The bytes in use up to which leaders may count on the node for the writes that they have admitted."""
+        """The bytes in use up to which leaders may count on the node for the writes in flight."""
         return self.limit_bytes + self.reserve_bytes // 4
 
     @property

@@ -107,7 +107,7 @@ class SpaceMeasurements:
     def flush_size_bytes_max(self) -> int:
         """Return the size at which a flush should start, given the space that is left."""
         room_bytes = max(self.capacity.size_bytes - self.usage.used_bytes, self.capacity.reserve_bytes // 2)
-        # A flush may grow to 7/16 of the room. Two must fit, because freed pages are reusable two commits later.
+        # A flush may grow to 7/16 of the room. Two must fit, because LMDB reuses pages two commits later.
         return max(room_bytes // 8, FLUSH_SIZE_BYTES_MIN)
 
     def flush_slack_bytes(self) -> int:

@@ -18,6 +18,8 @@ from kvcommon import portable
 
 MEMORY_SHARE = 1 / 4
 """The share of the memory up to which a file is expected to stay in the page cache."""
+HOST_SHARE = 3 / 4
+"""The share of the host's memory that the kernel and the system's services leave to a node."""
 LIMIT_FILES = {"": ("memory.max", "memory.high"), "memory": ("memory.limit_in_bytes",)}
 """The files with memory limits, by the controller's name. The name is empty in control groups v2."""
 
@@ -55,11 +57,14 @@ class ReadAhead:
             return False
 
 
-def memory_bytes(proc: Path = portable.PROC, cgroups: Path = portable.CGROUPS) -> int:
-    """Return the host's memory, or the lowest limit of this process's control groups if that is less."""
-    limits = [os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE]
+def memory_bytes(proc: Path = portable.PROC, cgroups: Path = portable.CGROUPS, pid: int = 0) -> int:
+    """Return the memory that a process may use: the limit of its control groups, or most of the host's.
+
+    A `pid` of 0 means this process.
+    """
+    limits = [int(os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE * HOST_SHARE)]
     with suppress(OSError):
-        for line in (proc / "self/cgroup").read_text().splitlines():
+        for line in (proc / str(pid or "self") / "cgroup").read_text().splitlines():
             _, controllers, path = line.split(":", 2)
             group = Path(path.removeprefix("/"))
             for name in (group, *group.parents):

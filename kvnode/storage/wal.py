@@ -283,7 +283,7 @@ class Wal:
         self._account(batch, size_bytes, crc)
 
     def check_writable(self) -> None:
-        """Raise `OutOfSpace` if the disk refuses even the space that the WAL has, as an injected fault does."""
+        """Raise `OutOfSpace` if the disk refuses even the WAL's own space, as an injected fault does."""
         self._disk.preallocate(self._active.name, self._active.size_bytes, True)
 
     def _file_size(self, records_bytes: int, room_bytes: int = 0) -> int:
