@@ -221,7 +221,7 @@ SNAPSHOTS_SENT_AT_ONCE_MAX: Final = 2
 """The snapshots that one node sends at a time. Each pins a read transaction and the log entries after it."""
 LOG_SIZE_BYTES_MAX: Final = 96 * 1024 * 1024
 """The largest size that a node chooses for its unflushed log."""
-LOG_TAILS_SIZE_BYTES_MAX = 32 * 1024 * 1024
+LOG_TAILS_SIZE_BYTES_MAX = 64 * 1024 * 1024
 """The flushed entries that a node keeps in memory for lagging followers.
 
 The setting `replication.entries_retained` limits their number in each shard.
@@ -230,11 +230,6 @@ CLIENT_SESSIONS_SIZE_BYTES_MAX = 64 * 1024 * 1024
 """The memory of the results that the replicas of a node remember for retries."""
 OUTCOMES_SIZE_BYTES_MAX = 12 * 1024 * 1024
 """The memory of the outcomes of past transactions on a node, and also of those of past eventual writes."""
-LOG_TAIL_SIZE_BYTES_MAX: Final = 16 * 1024 * 1024
-LOG_TAIL_SIZE_BYTES_MAX_FOR_SNAPSHOT: Final = 64 * 1024 * 1024
-"""The larger limit that applies while a follower installs a snapshot, so that it does not need another
-snapshot right afterwards.
-"""
 EVENTUAL_BATCH_SIZE_BYTES_MAX: Final = 1024 * 1024
 SEQUENCED_WRITES_PER_SHARD_MAX = 8_192
 """The number of recent eventual writes whose log index can still be queried.

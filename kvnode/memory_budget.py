@@ -55,7 +55,22 @@ invariant(
 )
 
 LEASE_BYTES: Final = 500
-"""The memory of a lease, with its indexes."""
+PENDING_WRITE_BYTES: Final = 900
+"""The memory of a lease, and of a pending eventual write without its key and value, with their indexes."""
+
+
+def fair_share(sizes: list[int], total_max: int) -> int:
+    """Return the size to which the largest of `sizes` must shrink, or `AMPLE_BYTES` if all of them fit.
+
+    This is max-min fairness (Bertsekas and Gallager, *Data Networks*, 1992, section 6.5.2).
+    """
+    if sum(sizes) > total_max:
+        for done, size in enumerate(sorted(sizes)):
+            share = total_max // (len(sizes) - done)
+            if size > share:
+                return share
+            total_max -= size
+    return AMPLE_BYTES
 
 
 class MemoryBudget:
@@ -109,10 +124,18 @@ class MemoryBudget:
         """The number of leases. The reserve for users who hold few can double it."""
         return _LEASES * self._share_bytes // LEASE_BYTES
 
-    @property
-    def pending_writes_bytes(self) -> int:
-        """The eventual writes that are not in the log yet."""
-        return min(limits.PENDING_EVENTUAL_SIZE_BYTES_MAX, _PENDING_WRITES * self._share_bytes)
+    def pending_room_bytes(self, count: int, size_bytes: int) -> int:
+        """Return the memory that is left beside `count` pending eventual writes with this total size."""
+        return _PENDING_WRITES * self._share_bytes - size_bytes - count * PENDING_WRITE_BYTES
+
+    def pending_bytes_fill(self, count: int, size_bytes: int) -> float:
+        """Return the fraction of their memory or their ceiling that these pending eventual writes take."""
+        used = 1 - self.pending_room_bytes(count, size_bytes) / self.pending_room_bytes(0, 0)
+        return max(used, size_bytes / limits.PENDING_EVENTUAL_SIZE_BYTES_MAX)
+
+    def is_pending_full(self, count: int, size_bytes: int) -> bool:
+        """Return True if a node with these pending eventual writes has reached a limit."""
+        return count >= limits.PENDING_EVENTUAL_MAX or self.pending_bytes_fill(count, size_bytes) >= 1
 
     @property
     def keyspace_indexes_bytes(self) -> int:

@@ -11,7 +11,7 @@ from kvcommon import keyspaces
 
 WAL_FORMAT: Final = 2
 """The layout of `storage.frame`. A directory with another one is refused instead of being called corrupt."""
-FROZEN_LOGS_CHECKSUM: Final = 0x4E6A691B
+FROZEN_LOGS_CHECKSUM: Final = 0x065A4443
 """The CRC-32 of the newest `effects.txt` in tests/frozen/. It stands for the rules that are not constants."""
 
 # ---- keys and time -----------------------------------------------------------------------------------------
@@ -68,7 +68,7 @@ DELETE_ROW_SIZE_BYTES: Final = 64
 DELETES_WITHOUT_SPACE: Final = 16
 """An entry may always delete this many keys, so that a full store can be emptied."""
 SMALL_RESPONSE_SIZE_BYTES: Final = 1024
-"""A response of up to this size is stored for retries however little space is left."""
+"""A response of up to this size is stored for retries however little space is left, and stays in memory."""
 
 # ---- client sessions ---------------------------------------------------------------------------------------
 
@@ -87,6 +87,11 @@ The results of the longest idle client are evicted first.
 """
 RESULT_OVERHEAD_BYTES: Final = 120
 """The size that a stored result counts for in addition to its response."""
+SESSION_MEMORY_BYTES: Final = 900
+OUTCOME_MEMORY_BYTES: Final = 400
+"""The memory of a client session without its results, and of a transaction's outcome."""
+EVICTIONS_PER_ENTRY_MAX: Final = 2_000
+"""The sessions, and the outcomes, that one entry evicts for lack of memory."""
 
 # ---- transactions ------------------------------------------------------------------------------------------
 

@@ -74,6 +74,7 @@ def build_metrics(node: Node, process_collectors: Sequence[collectors.Collector]
             serving.router,
             serving.two_phase.coordinators,
             storage.space,
+            node.core.memory,
         ),
         partial(collectors.collect_wal, storage.driver, node.core.telemetry.times),
         partial(collectors.collect_shards, storage.driver, node.peers.snapshots),

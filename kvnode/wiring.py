@@ -218,7 +218,9 @@ def build_storage(
         on_synced=env.io_budget.on_wal_sync,
     )
     event_log = ClusterEventLog(core.me, driver, env.store, recovered, env.wall_ms)
-    space = Space(core.me.node, core.layout, env.disk, env.store, driver, replica_set.tables, core.detector)
+    space = Space(
+        core.me.node, core.layout, core.memory, env.disk, env.store, driver, replica_set.tables, core.detector
+    )
     flusher: Flusher = Flusher(
         driver,
         replica_set.stored,
@@ -235,6 +237,7 @@ def build_storage(
         core.shard_map.shards,
         _pacer(core, FLUSH_SHARE),
         space,
+        core.memory,
     )
     pacer = _pacer(core, COMPACTION_SHARE)
     work_queue = WorkQueue(driver.loop, replica_set.meter, driver.fatal)
@@ -264,7 +267,7 @@ def build_storage(
         sweeper=sweeper,
         compaction=Compaction(driver, env.disk, env.store, env.store_worker, space, flusher, sweeper, pacer),
         tombstone_retention=retention,
-        shard_gc=ShardGc(driver, retention, space, prefetcher, env.store.corrupt_shards),
+        shard_gc=ShardGc(driver, retention, space, core.memory, prefetcher, env.store.corrupt_shards),
         clock_bound=ClockBoundWriter(core.clock, driver, event_log),
         status=NodeStatus(
             replica_set.serving,
@@ -357,6 +360,7 @@ def build_peers(
         storage.space,
         core.tracer,
         storage.prefetcher,
+        lambda shard: membership().replica_manager.remove_replica(shard),
     )
     make_client = partial(
         PeerClient,
@@ -502,6 +506,7 @@ def _build_routing(
         shard_map,
         core.replica_set.stored,
         storage.space,
+        core.memory,
         peers.heartbeats.is_rejected,
         core.env.store.corrupt_shards,
     )
@@ -578,7 +583,7 @@ def build_serving(
         opener,
         transport,
         recorder,
-        config.watch.history_size_bytes,
+        min(config.watch.history_size_bytes, core.memory.events_bytes),
         env.rng,
         core.tracer.on_delivered,
         storage.prefetcher,

@@ -139,8 +139,8 @@ class ShardAdmin:
         wanted = [request.shard] if request.HasField("shard") else list(self.replicas)
         response = cluster_pb2.SupersededResponse()
         for replica in (self.replicas[shard] for shard in wanted if shard in self.replicas):
-            response.total += replica.machine.eventual.superseded_total
-            for record in reversed(replica.machine.eventual.superseded.values()):
+            response.total += replica.machine.eventual.superseded.total
+            for record in replica.machine.eventual.superseded.latest(request.limit or 100):
                 response.writes.add(
                     operation_id=operation_id(replica.shard, record.origin, record.sequence)
                     + self.shard_map.operation_suffix,

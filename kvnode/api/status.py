@@ -141,7 +141,7 @@ class StatusHandlers:
             first_index=raft.log.first_index,
             state_hash=machine.state_hash,
             pending_eventual=replica.pending_writes.size,
-            superseded=machine.eventual.superseded_total,
+            superseded=machine.eventual.superseded.total,
             keys=machine.rows.keys,
             lag={peer: raft.lag(peer) for peer in raft.progress},
             archived_tombstones=machine.rows.archive.count,

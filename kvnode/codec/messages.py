@@ -5547,7 +5547,16 @@ class SequenceCommand(protobuf.Message):
 class CollectCommand(protobuf.Message):
     """The message `kvapi.v1.CollectCommand`."""
 
-    __slots__ = ("committed", "discard_quarantined", "forget", "horizon", "limit", "responses")
+    __slots__ = (
+        "committed",
+        "discard_quarantined",
+        "forget",
+        "horizon",
+        "limit",
+        "outcomes_bytes_max",
+        "responses",
+        "sessions_bytes_max",
+    )
 
     def __init__(
         self,
@@ -5558,6 +5567,8 @@ class CollectCommand(protobuf.Message):
         limit: int = 0,
         committed: int = 0,
         discard_quarantined: int = 0,
+        sessions_bytes_max: int | None = None,
+        outcomes_bytes_max: int | None = None,
     ) -> None:
         self.horizon = horizon
         self.responses = responses
@@ -5565,6 +5576,8 @@ class CollectCommand(protobuf.Message):
         self.limit = limit
         self.committed = committed
         self.discard_quarantined = discard_quarantined
+        self.sessions_bytes_max = sessions_bytes_max
+        self.outcomes_bytes_max = outcomes_bytes_max
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -5580,6 +5593,10 @@ class CollectCommand(protobuf.Message):
             protobuf.write_uint64(out, 5, self.committed)
         if self.discard_quarantined:
             protobuf.write_uint64(out, 6, self.discard_quarantined)
+        if self.sessions_bytes_max is not None:
+            protobuf.write_uint64(out, 7, self.sessions_bytes_max)
+        if self.outcomes_bytes_max is not None:
+            protobuf.write_uint64(out, 8, self.outcomes_bytes_max)
         return out.getvalue()
 
     @staticmethod
@@ -5609,6 +5626,10 @@ class CollectCommand(protobuf.Message):
                 decoded.committed = reader.uint64()
             elif tag == 48:
                 decoded.discard_quarantined = reader.uint64()
+            elif tag == 56:
+                decoded.sessions_bytes_max = reader.uint64()
+            elif tag == 64:
+                decoded.outcomes_bytes_max = reader.uint64()
             else:
                 raise UnusualEncoding
         reader.leave(end)

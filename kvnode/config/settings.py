@@ -354,7 +354,7 @@ class Replication(Section):
     entries_retained: int = Field(default=1024, ge=1, le=10_000_000)
     """The number of log entries that each shard keeps in memory after a flush, for lagging followers.
 
-    A follower that lags further is served from the WAL on disk. This costs entries * entry size per shard.
+    A follower that lags further is served from the WAL on disk. A shard keeps fewer large entries.
     """
     wal_retention_bytes: Size = Field(default=2 * GIB, ge=0)
     """The disk space for flushed WAL segments that lagging followers still need.
@@ -408,11 +408,12 @@ class Transactions(Section):
 class Watch(Section):
     """The buffer of recent events, from which watches resume."""
 
-    history_size_bytes: Size = Field(default=64 * MIB, ge=64 * KIB, le=64 * GIB)
+    history_size_bytes: Size = Field(default=16 * MIB, ge=64 * KIB, le=64 * GIB)
     """The memory for the recent events of all shards.
 
-    Each event takes about 1 KB plus its value. Usage can double while snapshots are read. A watch that lags
-    beyond the buffer receives the current rows again.
+    An event takes about 250 bytes, its key, and its old and new value. A watch that lags beyond the buffer
+    receives the current rows again. The node uses at most a 28th of `node.memory_bytes`, and twice as much
+    while watches read snapshots.
     """
 
 
@@ -433,8 +434,8 @@ class Storage(Section):
     memtable_size_bytes: Size = Field(default=16 * MIB, ge=64 * KIB, le=4 * GIB)
     """The size at which the memtable of all shards is flushed to the store.
 
-    A larger memtable flushes less often and writes fewer bytes if keys are overwritten. It also needs more
-    memory, which `kvnode doctor` estimates, and a longer replay after a crash.
+    A larger memtable flushes less often and writes fewer bytes if keys are overwritten. It also needs a
+    longer replay after a crash. The node uses at most a 37th of `node.memory_bytes`.
     """
     flush_interval_s: float = Field(default=30.0, gt=0, le=86_400)
     """The maximum time between flushes, if there is anything to flush."""

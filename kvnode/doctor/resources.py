@@ -14,12 +14,10 @@ from pathlib import Path
 import kvwire.core.limits
 from kvcommon import portable
 from kvnode import limits
-from kvnode.config.fields import MIB
 from kvnode.config.settings import Config
 from kvnode.doctor.finding import Finding, format_size, ok, problem, skipped, warning
 from kvnode.doctor.target import Target
-from kvnode.routing.shard_map import make_shard_map
-from kvnode.runtime.flusher import unflushed_rows_bytes_max
+from kvnode.memory_budget import SIZE_BYTES_ADVISED, SIZE_BYTES_MIN
 
 FILES = "open files"
 MEMORY = "memory"
@@ -29,8 +27,6 @@ loops.
 """
 PEER_CONNECTIONS = 4
 """The connections per peer: one in each direction for heartbeats, and one in each for all other traffic."""
-PROCESS_SIZE_BYTES = 128 * MIB
-"""The memory of a node without data: the interpreter, libraries and connection buffers."""
 
 
 def files_needed(config: Config) -> tuple[int, int]:
@@ -83,14 +79,9 @@ def soft_limit(text: str) -> int:
 
 
 def memory_needed(config: Config) -> tuple[int, int]:
-    """Return the bytes that a node needs while its flushes fall behind, and with full log tails as well."""
-    cluster = config.cluster
-    placed = make_shard_map(cluster.addresses, cluster.shards, cluster.replication_factor).replicas
-    shards = sum(config.node.name in replicas for replicas in placed)
-    least = (
-        PROCESS_SIZE_BYTES + 96 * 1024 * 1024 + unflushed_rows_bytes_max(config.storage.memtable_size_bytes)
-    )
-    return least, least + shards * limits.LOG_TAIL_SIZE_BYTES_MAX
+    """Return the bytes that any node needs, and those that it needs with full buffers."""
+    # The doctor's own process takes a part of a control group's memory.
+    return SIZE_BYTES_MIN, (config.node.memory_bytes or SIZE_BYTES_ADVISED) * 7 // 8
 
 
 def check_memory(
@@ -114,14 +105,12 @@ def check_memory(
 def assess_memory(available: int, where: str, least: int, most: int) -> Finding:
     """Return the finding for the available memory."""
     what = f"{format_size(available)} available {where}"
-    advice = "Add memory, or lower storage.memtable_size_bytes if it is above its default"
     if available < least:
-        found = f"{what}; under sustained writes, the node needs {format_size(least)}"
-        return problem(MEMORY, found, advice)
+        return problem(MEMORY, f"{what}, but a node needs {format_size(least)}", "Add memory")
     if available < most:
-        found = f"{what}; with a lagging follower in every shard, the node grows to {format_size(most)}"
-        return warning(MEMORY, found, advice)
-    return ok(MEMORY, f"{what}, enough for {format_size(most)}")
+        found = f"{what}; under heavy load, the node may need {format_size(most)} or more"
+        return warning(MEMORY, found, "Add memory, or set node.memory_bytes to what is available")
+    return ok(MEMORY, what)
 
 
 def _available(proc: Path) -> int:

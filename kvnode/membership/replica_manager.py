@@ -154,12 +154,14 @@ class ReplicaSet:
     def maybe_serve(self, replica: Replica) -> None:
         """Let a replica serve clients once it has its data.
 
-        That is the case when it becomes a voter or, for a non-voter, when the cluster map lists it.
+        That is the case when it becomes a voter or, for a non-voter, when the cluster map lists it. A replica
+        that replaces a discarded one must also have caught up with that one.
         """
         me = self._me.node
         shard = replica.shard
         if shard not in self.serving and (me in replica.raft.voters or me in self._map.replicas[shard]):
-            self.serving[shard] = replica
+            if (replica.machine.applied_term, replica.applied) >= replica.raft.floor:
+                self.serving[shard] = replica
 
     @property
     def is_empty(self) -> bool:
@@ -195,8 +197,10 @@ class ReplicaManager(Subsystem):
         self._reconcile()
 
     def every_second(self) -> None:
-        """Retry adding shards that returned before their former replica was deleted."""
+        """Add the shards whose former replica is deleted by now, and serve those that have caught up."""
         self._reconcile()
+        for replica in self._replicas.values():
+            self.replica_set.maybe_serve(replica)
 
     def on_cluster_map(self, cluster_map: ClusterMap) -> None:
         """Add and remove replicas, and pass the new members to the others."""
@@ -233,9 +237,14 @@ class ReplicaManager(Subsystem):
         return True
 
     def remove_replica(self, shard: Shard) -> None:
-        """Stop serving a shard that has moved away, and delete its replica in the background."""
+        """Stop serving a shard, and delete its replica in the background.
+
+        An empty replica follows if the cluster map assigns the shard to this node.
+        """
         replica = self._replicas[shard]
-        error = NoLeader(f"shard {shard} has moved away from {self.me}; try again", shard=shard)
+        error = NoLeader(
+            f"shard {shard} has moved away from {self.me}, or is being rebuilt; try again", shard=shard
+        )
         self.replica_set.serving.pop(shard, None)
         replica.fail_waiters(error, is_last_word=True)
         replica.waiters.close(error)

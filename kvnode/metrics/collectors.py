@@ -19,6 +19,7 @@ from kvnode import __version__, limits
 from kvnode.backup.participant import BackupParticipant
 from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.config.settings import Config
+from kvnode.memory_budget import MemoryBudget
 from kvnode.metrics import definitions as families
 from kvnode.metrics.definitions import Family
 from kvnode.observability.gc_pauses import GcPauses
@@ -39,6 +40,7 @@ from kvnode.runtime.tombstone_retention import TombstoneRetention
 from kvnode.security.authenticator import Authenticator
 from kvnode.shard.replica import Replica
 from kvnode.space.accounting import Space
+from kvnode.space.log_budget import pending_totals
 from kvnode.storage.disk import Disk
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import Store
@@ -133,6 +135,7 @@ def collect_queues(
     router: Router,
     coordinators: Coordinators,
     space: Space,
+    memory: MemoryBudget,
 ) -> Iterator[Sample]:
     """Yield the length of each bounded queue, and how full it is."""
     replicas = list(hosted.values())
@@ -141,10 +144,9 @@ def collect_queues(
     )
     yield from _queue("reads", [len(replica.raft.reads) for replica in replicas], limits.READS_PER_SHARD_MAX)
     yield from _queue("locks", [locks.waiting(shard) for shard in hosted], limits.LOCK_WAITERS_PER_SHARD_MAX)
-    pending = [replica.pending_writes for replica in replicas]
-    yield from _queue("eventual", [sum(writes.size for writes in pending)], limits.PENDING_EVENTUAL_MAX)
-    pending_share = sum(writes.size_bytes for writes in pending) / limits.PENDING_EVENTUAL_SIZE_BYTES_MAX
-    yield Sample(families.QUEUE_FILL, ("eventual_bytes",), pending_share)
+    count, size_bytes = pending_totals(replicas)
+    yield from _queue("eventual", [count], limits.PENDING_EVENTUAL_MAX)
+    yield Sample(families.QUEUE_FILL, ("eventual_bytes",), memory.pending_bytes_fill(count, size_bytes))
     yield from _queue("forwards", [router.forwards_in_flight], limits.FORWARDS_IN_FLIGHT_MAX)
     yield from _queue("leader", [router.leader_waits], limits.FORWARDS_IN_FLIGHT_MAX)
     yield from _queue("transactions", [coordinators.in_flight], limits.TRANSACTIONS_COORDINATED_MAX)
@@ -198,7 +200,7 @@ def collect_shards(driver: Driver, snapshots: Snapshots) -> Iterator[Sample]:
             yield Sample(families.STALENESS, labels, staleness)
         for peer in raft.progress:
             yield Sample(families.REPLICATION_LAG, (*labels, peer), raft.lag(peer))
-        yield Sample(families.SUPERSEDED, labels, machine.eventual.superseded_total)
+        yield Sample(families.SUPERSEDED, labels, machine.eventual.superseded.total)
         yield Sample(families.SHARD_KEYS, labels, machine.rows.keys)
     yield Sample(families.SNAPSHOTS_SENT, ("ok",), snapshots.sent)
     yield Sample(families.SNAPSHOTS_SENT, ("failed",), snapshots.not_sent)

@@ -104,7 +104,7 @@ def _estimate_rows(replica: Replica) -> int:
     """Estimate the number of a shard's rows. `shard.row_layout` lists their kinds."""
     machine = replica.machine
     changes = sum(_estimate_changes(keyspace.info) for keyspace in machine.keyspaces.by_name.values())
-    superseded = min(machine.eventual.superseded_total, rules.SUPERSEDED_WRITES_PER_SHARD_MAX)
+    superseded = min(machine.eventual.superseded.total, rules.SUPERSEDED_WRITES_PER_SHARD_MAX)
     deletions = 2 * (machine.rows.tombstones + machine.rows.archive.count)
     quarantined = machine.eventual.quarantine.count
     return machine.rows.keys + deletions + machine.expiry.keys + superseded + quarantined + changes

@@ -5,6 +5,9 @@ The receiver writes the rows to the shard's inactive side in small transactions,
 One last transaction switches sides, and keeps its own pending eventual writes. A crash leaves either the old
 state or the new one (invariant 14).
 
+A receiver without room for both states discards its replica, and the next transfer fills an empty one.
+Invariant: it does so only if a majority without it has every entry of its log that can be committed.
+
 Only a few snapshots are sent at once. Invariant: a FAILED peer never keeps another peer waiting, because a
 majority may depend on that other peer.
 
@@ -31,7 +34,7 @@ from kvnode.observability.background_spans import BackgroundTracer
 from kvnode.peer.incoming_snapshot import IncomingSnapshot
 from kvnode.peer.snapshot_progress import SnapshotProgress
 from kvnode.peer.transport import PeerUnreachable, Transport
-from kvnode.protocol.raft import leader
+from kvnode.protocol.raft import follower, leader
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import Flusher
 from kvnode.runtime.pacer import Pacer
@@ -69,11 +72,7 @@ PAUSE_MAX: Seconds = 60.0
 """The bounds of the exponential backoff after a snapshot did not fit."""
 PAUSE_FACTOR = 4
 """The pause also lasts this many times as long as the attempt, which may have written a whole shard."""
-NO_ROOM_ADVICE = (
-    "Give this node more space. Replacing it with an empty data directory (kvctl node replace) works only if "
-    "its disk has room for the data. Deleting keys frees nothing on this node; it only makes the snapshot "
-    "smaller"
-)
+NO_ROOM_ADVICE = "Give this node more space, or delete keys, which makes the snapshot smaller"
 
 
 class _Refusal(NamedTuple):
@@ -102,6 +101,8 @@ class Snapshots:
     space: Space
     tracer: BackgroundTracer
     prefetcher: Prefetcher
+    discard_replica: Callable[[Shard], None]
+    """Replaces a replica by an empty one that keeps its vote, its floor and its pending eventual writes."""
 
     def __post_init__(self) -> None:
         # The numbers of snapshots since the node started, by outcome.
@@ -183,7 +184,7 @@ class Snapshots:
                 leader.on_snapshot_started(replica.raft, to, index)
                 rows = stack.enter_context(self.progress.track(to, replica, rows))
                 chunks = self._chunks(rows, prefetch, is_urgent)
-                response = await self._deliver(to, self._requests(replica, term, header, chunks))
+                response = await self._deliver(to, self._requests(to, replica, term, header, chunks))
             if success := response.success:
                 self._delivered_index[to, shard] = index
             self.sent += success
@@ -246,7 +247,7 @@ class Snapshots:
             await prefetch.before_step()
 
     async def _requests(
-        self, replica: Replica, term: Term, header: Position, chunks: AsyncIterator[bytes]
+        self, to: NodeName, replica: Replica, term: Term, header: Position, chunks: AsyncIterator[bytes]
     ) -> AsyncIterator[replication_pb2.InstallSnapshotRequest]:
         """Yield the chunks while the replica leads in `term`, so a deposed leader never uses a later term."""
         offset = 0
@@ -257,6 +258,7 @@ class Snapshots:
             if previous is not None:
                 yield previous
             previous = _request(replica.shard, term, header, offset, data)
+            previous.others_index = leader.committed_without(replica.raft, to, self.driver.loop.time())
             offset += len(data)
         last = previous if previous is not None else _request(replica.shard, term, header, 0, b"")
         last.done = True
@@ -291,11 +293,11 @@ class Snapshots:
             await asyncio.shield(self._start_install(incoming, request))
         except (Corrupt, ValueError, OutOfSpace) as error:
             self.not_installed += 1
-            reason = f"{error}. {NO_ROOM_ADVICE}" if isinstance(error, OutOfSpace) else str(error)
-            logger.warning("snapshot rejected", shard=request.shard, sender=sender, error=reason)
             self._discard(incoming)
             if isinstance(error, OutOfSpace):
-                self._pause(incoming, sender)
+                self._on_no_room(incoming, request, str(error))
+            else:
+                logger.warning("snapshot rejected", shard=request.shard, sender=sender, error=str(error))
             return replication_pb2.InstallSnapshotResponse(success=False)
         finally:
             incoming.handlers -= 1
@@ -318,14 +320,13 @@ class Snapshots:
         incoming.add(request)
         if incoming.buffered_bytes < self.flusher.step_bytes(len(self._incoming)) and not request.done:
             return True
-        sender = request.message.from_node
         try:
-            self.space.check_snapshot(replica, sender, incoming.buffered_bytes, incoming.file_bytes)
+            self.space.check_snapshot(replica.shard, incoming.buffered_bytes, incoming.file_bytes)
         except OutOfSpace:
             await self.sweeper.finish()  # The old rows of other shards may be in the way.
             if not self._may_write(incoming):
                 return False
-            self.space.check_snapshot(replica, sender, incoming.buffered_bytes, incoming.file_bytes)
+            self.space.check_snapshot(replica.shard, incoming.buffered_bytes, incoming.file_bytes)
         is_urgent = replica.applied == self._installed_index.get(replica.shard)
 
         def pace(rows: Iterable[Row]) -> Iterable[Row]:
@@ -354,6 +355,33 @@ class Snapshots:
             and not self._installs.closed
         )
 
+    def _on_no_room(
+        self, incoming: IncomingSnapshot, request: replication_pb2.InstallSnapshotRequest, reason: str
+    ) -> None:
+        """Discard the replica if that is safe and may make room. Otherwise refuse snapshots for a while."""
+        replica = incoming.replica
+        shard = replica.shard
+        sender = request.message.from_node
+        if (
+            self.replicas.get(shard) is replica
+            and not replica.installing
+            and replica.applied > 0
+            and self.space.may_fit_after_discarding(sender)
+            and follower.is_redundant(
+                replica.raft, request.last_index, request.last_term, request.others_index
+            )
+        ):
+            logger.warning(
+                "discarding the replica's old rows to make room for a snapshot", shard=shard, why=reason
+            )
+            self._refusals.pop(shard, None)
+            self.discard_replica(shard)
+        else:
+            logger.warning(
+                "snapshot rejected", shard=shard, sender=sender, error=f"{reason}. {NO_ROOM_ADVICE}"
+            )
+            self._pause(incoming, sender)
+
     def _pause(self, incoming: IncomingSnapshot, sender: NodeName) -> None:
         """Refuse the shard's snapshots for a while, because each attempt would fill the store again."""
         now = self.driver.loop.time()
@@ -363,7 +391,7 @@ class Snapshots:
         until = now + max(backoff, PAUSE_FACTOR * (now - incoming.began_at) if previous else 0.0)
         room_bytes = self.space.snapshot_room_bytes(sender) + self.space.measured.step_bytes_max
         self._refusals[incoming.replica.shard] = _Refusal(backoff, until, room_bytes)
-        self.space.on_snapshot_refused(incoming.replica, sender)
+        self.space.on_snapshot_refused()
 
     def _admit(self, replica: Replica, sender: NodeName) -> bool:
         """Return True if a snapshot of the replica's shard may start to arrive.
@@ -374,7 +402,7 @@ class Snapshots:
         refusal = self._refusals.get(shard)
         room_bytes = self.space.snapshot_room_bytes(sender)
         if refusal and self.driver.loop.time() < refusal.until and room_bytes <= refusal.room_bytes:
-            self.space.on_snapshot_refused(replica, sender)
+            self.space.on_snapshot_refused()
             return False
         is_short = self.space.is_short_for_snapshots or not self._refusals.keys().isdisjoint(
             [shard, *self._incoming]

@@ -38,7 +38,7 @@ def _apply_quota(running: Running, config: Config) -> None:
 def _apply_flush_settings(running: Running, config: Config) -> None:
     flusher = running.node.storage.flusher
     storage = config.storage
-    flusher.memtable_size_bytes = storage.memtable_size_bytes
+    flusher.memtable_size_bytes_max = storage.memtable_size_bytes
     flusher.interval = storage.flush_interval_s
 
 

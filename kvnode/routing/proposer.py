@@ -15,6 +15,7 @@ from kvnode import limits, rules
 from kvnode.cluster_version import NEW_COMMANDS
 from kvnode.codec.messages import Command, KeyspaceRequest, SessionPosition
 from kvnode.errors import ChangeRefused, ErrorKind, InvalidRequest, NoSpace, Overloaded, Unavailable
+from kvnode.memory_budget import MemoryBudget
 from kvnode.observability.stages import WAL_QUEUE, Timeline
 from kvnode.protocol.eventual.pending import PendingWrites
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
@@ -34,6 +35,7 @@ from kvnode.shard.prefix_deletion import PrefixPage
 from kvnode.shard.replica import Replica
 from kvnode.shard.space_budget import Growth
 from kvnode.space.accounting import Space
+from kvnode.space.log_budget import pending_totals
 from kvnode.storage.long_keys import LONG_KEY_FACTOR, LONG_KEY_SIZE_BYTES_MIN
 from kvnode.types import Change, Hlc, Index, NodeName, Shard
 
@@ -57,6 +59,7 @@ class Proposer:
         shard_map: ShardMap,
         replicas: Mapping[Shard, Replica],
         space: Space,
+        memory: MemoryBudget,
         is_rejected: Callable[[], bool],
         corrupt_shards: dict[Shard, str],
     ) -> None:
@@ -66,6 +69,7 @@ class Proposer:
         self._map = shard_map
         self._replicas = replicas
         self._space = space
+        self._memory = memory
         self._is_rejected = is_rejected
         self.serving = True
         self.refusal = ""
@@ -162,7 +166,8 @@ class Proposer:
             _check_cluster_version(command.which_operation, self._map.cluster_version)
         count = len(replica.proposals) + 1
         limits.admit(count, limits.PROPOSALS_PER_SHARD_MAX, "writes are waiting", shard=replica.shard)
-        _admit_lease(replica, command)
+        if (owner := _prepare_lease(replica, command)) is not None:
+            self._admit_lease(replica, owner)
         if command.keyspace is not None:
             _check_keyspace_limits(replica, command.keyspace)
         # The only intact copy of a shard must not propose a write to a corrupt row, because it could not
@@ -277,16 +282,28 @@ class Proposer:
 
         The shares keep a shard without a majority from blocking the eventual writes of the other shards.
         """
-        replicas = self._replicas.values()
-        count_max = limits.PENDING_EVENTUAL_MAX
-        size_bytes_max = limits.PENDING_EVENTUAL_SIZE_BYTES_MAX
-        return (
-            pending.size * len(replicas) >= count_max
-            and sum(replica.pending_writes.size for replica in replicas) >= count_max
-        ) or (
-            pending.size_bytes * len(replicas) >= size_bytes_max
-            and sum(replica.pending_writes.size_bytes for replica in replicas) >= size_bytes_max
-        )
+        replicas = len(self._replicas)
+        if not self._memory.is_pending_full(pending.size * replicas, pending.size_bytes * replicas):
+            return False
+        count, size_bytes = pending_totals(self._replicas.values())
+        return self._memory.is_pending_full(count, size_bytes)
+
+    def _admit_lease(self, replica: Replica, owner: int) -> None:
+        """Raise `Overloaded` if the shard or the node has no room for another lease."""
+        # Any unapplied entry may grant one lease. `replica.proposals` omits the entries of earlier leaders.
+        in_flight = replica.raft.log.last_index - replica.applied + 1
+        leases = replica.machine.expiry.leases
+        total = len(leases.active) + in_flight
+        limit = limits.LEASES_PER_SHARD_MAX
+        if not limits.fits_reserve(leases.held_by(owner) + in_flight, total, limit):
+            limits.admit(total, limit, "leases are active or may be in flight", shard=replica.shard)
+        hosted = [each.machine.expiry.leases for each in self._replicas.values()]
+        total = sum([len(each.active) for each in hosted]) + in_flight
+        limit = self._memory.leases_max
+        if total > limit and not limits.fits_reserve(
+            sum([each.held_by(owner) for each in hosted]), total, limit
+        ):
+            limits.admit(total, limit, "leases fit into node.memory_bytes", node=self._me)
 
 
 def _check_cluster_version(operation: str, version: int) -> None:
@@ -299,26 +316,18 @@ def _check_cluster_version(operation: str, version: int) -> None:
         )
 
 
-def _admit_lease(replica: Replica, command: Command) -> None:
-    """Raise `Overloaded` if the shard has no room for the command's lease, and complete the command."""
+def _prepare_lease(replica: Replica, command: Command) -> int | None:
+    """Complete a command that grants a lease, and return the lease's owner. Otherwise return None."""
     if command.grant is not None:
-        owner = command.grant.owner
-    elif command.keyspace is not None and command.keyspace.lease_grant is not None:
-        owner = MIGRATED_OWNER if command.keyspace.importing else command.keyspace.owner
-    else:
-        transact = command.transact
-        if transact is None or transact.part is None or not (wanted := new_leases(transact.part.then)):
-            return
-        owner = wanted[0].owner
-        transact.shard = replica.shard
-        transact.clock_drift_ppm_max = math.ceil(replica.raft.settings.clock_drift_max * 1e6)
-    # Any unapplied entry may grant one lease. `replica.proposals` would omit the entries of earlier leaders.
-    in_flight = replica.raft.log.last_index - replica.applied + 1
-    leases = replica.machine.expiry.leases
-    total = len(leases.active) + in_flight
-    limit = limits.LEASES_PER_SHARD_MAX
-    if not limits.fits_reserve(leases.held_by(owner) + in_flight, total, limit):
-        limits.admit(total, limit, "leases are active or may be in flight", shard=replica.shard)
+        return command.grant.owner
+    if command.keyspace is not None and command.keyspace.lease_grant is not None:
+        return MIGRATED_OWNER if command.keyspace.importing else command.keyspace.owner
+    transact = command.transact
+    if transact is None or transact.part is None or not (wanted := new_leases(transact.part.then)):
+        return None
+    transact.shard = replica.shard
+    transact.clock_drift_ppm_max = math.ceil(replica.raft.settings.clock_drift_max * 1e6)
+    return wanted[0].owner
 
 
 def _follows_pending(replica: Replica, command: Command) -> bool:

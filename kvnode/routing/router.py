@@ -193,7 +193,7 @@ class Router:
     def _operation(self, replica: Replica, origin: Origin, sequence: int) -> kv_pb2.OperationResponse:
         machine = replica.machine
         response = kv_pb2.OperationResponse(served=self.local.served(replica, EVENTUAL))
-        superseded = machine.eventual.superseded.get((origin, sequence))
+        superseded = machine.eventual.superseded.find(origin, sequence)
         if superseded is not None:
             response.state = kv_pb2.OPERATION_STATE_SUPERSEDED
             response.revision = superseded.revision

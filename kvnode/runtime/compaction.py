@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from contextlib import suppress
 from dataclasses import dataclass
 
 import structlog
@@ -34,9 +33,6 @@ logger = structlog.get_logger(__name__)
 STEP_SIZE_BYTES = 1024 * 1024
 REPACK_STEP_SIZE_BYTES_MIN = 32 * 1024
 REPACK_RETRY_INTERVAL_S = 1.0
-QUOTA_BACKOFF_S_MIN = 1.0
-QUOTA_BACKOFF_S_MAX = 600.0
-"""The bounds of the pause between the compactions that try to bring the file back within the quota."""
 MARGIN_BYTES_MIN = 128 * 1024
 COMPACTION_SHARE = 0.25
 """The fraction of the time that a compaction may use while the node serves requests."""
@@ -61,36 +57,13 @@ class Compaction(Subsystem):
         self._repack_task: asyncio.Task[None] | None = None
         self._repack_position = b""
         """The position of a repack that is running or was interrupted."""
-        self._swept_steps: int | None = None
-        """The sweeper's steps when the file was last within the quota. That is unknown after a restart."""
-        self._quota_backoff_s = 0.0
-        self._quota_tried_at = 0.0
-        """The time at which a compaction was last tried or seen running."""
         self.status = cluster_pb2.CompactionStatus()
 
     def tick(self) -> None:
-        """Start a repack if the node is full and rows were deleted, or a compaction to meet the quota."""
+        """Start a repack if the node is full and rows were deleted."""
         is_running = self._repack_task is not None and not self._repack_task.done()
         if self._space.is_full and not is_running and self._is_repack_due():
             self._repack_task = self._tasks.start(self._repack_in_background(), "repack the store")
-        if self._swept_steps != self._sweeper.steps and not self._store.shards_with_inactive_rows:
-            self._return_to_quota()
-
-    def _return_to_quota(self) -> None:
-        """Compact a file that a snapshot has grown beyond the quota. Its pages are reusable in any case."""
-        capacity = self._space.measured.capacity
-        usage = self._store.usage()
-        now = self._driver.loop.time()
-        if capacity.bound != "storage.quota_bytes" or usage.file_bytes <= capacity.size_bytes:
-            self._swept_steps = self._sweeper.steps
-            self._quota_backoff_s = 0.0
-        elif self.status.running:
-            self._quota_tried_at = now
-        elif usage.used_bytes <= capacity.size_bytes and now >= self._quota_tried_at + self._quota_backoff_s:
-            self._quota_tried_at = now
-            self._quota_backoff_s = min(2 * self._quota_backoff_s or QUOTA_BACKOFF_S_MIN, QUOTA_BACKOFF_S_MAX)
-            with suppress(NoSpace, Unavailable):
-                self.compact()
 
     def _is_repack_due(self) -> bool:
         return bool(self._repack_position) or self._store.may_be_sparse

@@ -18,6 +18,7 @@ import structlog
 
 from kvcommon.histogram import Histogram
 from kvnode import limits
+from kvnode.memory_budget import MemoryBudget
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.pacer import Pacer
@@ -46,7 +47,8 @@ PARTS_MAX = 32
 """The approximate maximum number of transactions into which a flush of full memtables is split."""
 
 PAUSE_SIZE_BYTES_MIN = 32 * 1024 * 1024
-"""Applying pauses while the active memtables have twice their size limit, and at least this size.
+"""Applying pauses while the active memtables have twice their size limit, and at least this size if the
+node's memory allows it.
 
 Writes are throttled once the unflushed rows are halfway from the size limit to that size. With its log entry
 and its dirty page, a small row takes about three times the memory that it counts as.
@@ -64,11 +66,6 @@ NO_REPLICA = 1 << 62
 """The flushed index for a shard without a replica here, which lets the WAL drop all its entries."""
 
 Rows = list[FlushRow]
-
-
-def unflushed_rows_bytes_max(memtable_size_bytes: int) -> int:
-    """Return the size below which the throttle keeps the unflushed rows, and at which applying pauses."""
-    return max(2 * memtable_size_bytes, PAUSE_SIZE_BYTES_MIN)
 
 
 class NodeState(Protocol):
@@ -90,15 +87,16 @@ class Flusher(Subsystem):
     _disk: Disk
     _log_worker: Worker
     _store_worker: Worker
-    memtable_size_bytes: int
+    memtable_size_bytes_max: int
     interval: Seconds
-    """The memtable size and age that trigger a flush. Both may be changed at any time."""
+    """The settings for the memtable size and age that trigger a flush. Both may be changed at any time."""
     _entries_retained: int
     _node: NodeState
     _shards: int
     """The number of shards in the cluster."""
     _pacer: Pacer
     _space: Space
+    _memory: MemoryBudget
 
     def __post_init__(self) -> None:
         self._retry_at: Seconds = 0.0
@@ -111,6 +109,8 @@ class Flusher(Subsystem):
         self.durations = Histogram()
         """The durations of successful flushes in microseconds, with pacing but without WAL truncation."""
         self._is_near_pause = False
+        self._dirty_share = 0.0
+        """The fraction of the memory for changed pages that the next flush needs in one transaction."""
         self._committed_bytes = 0.0
         self._committing: Seconds = 0.0
         """The decaying sums of the size and the duration of the transactions that were not paced."""
@@ -123,6 +123,11 @@ class Flusher(Subsystem):
         self._space_task: asyncio.Task[None] | None = None
 
     @property
+    def memtable_size_bytes(self) -> int:
+        """The size at which the memtables are flushed."""
+        return min(self.memtable_size_bytes_max, self._memory.memtable_bytes // 2)
+
+    @property
     def _memtable_bytes(self) -> int:
         # Copy the tables, because the store thread calls this while the event loop may add a replica.
         return sum(table.size_bytes for table in list(self._tables.values()))
@@ -130,7 +135,7 @@ class Flusher(Subsystem):
     @property
     def is_full(self) -> bool:
         """True if the memtables have reached their size limit. Any thread may read this."""
-        return self._memtable_bytes >= self.memtable_size_bytes
+        return self._memtable_bytes >= self.memtable_size_bytes or self._dirty_share >= 1 / 2
 
     @property
     def is_behind(self) -> bool:
@@ -170,6 +175,7 @@ class Flusher(Subsystem):
         transaction, so that neither starves the other on a slow disk.
         """
         turn_bytes = min(self._committing_rows * STEP_PAGES * self._space.page_bytes, STEPS_SIZE_BYTES_MAX)
+        turn_bytes = min(turn_bytes, self._memory.dirty_pages_bytes // 4)
         return min(
             max(turn_bytes // writers, limits.SNAPSHOT_STEP_SIZE_BYTES), self._space.measured.step_bytes_max
         )
@@ -183,16 +189,29 @@ class Flusher(Subsystem):
 
     def _limit_writes(self) -> None:
         """Throttle writes while the flushes fall behind, and pause applying if that is not enough."""
-        pause_bytes = unflushed_rows_bytes_max(self.memtable_size_bytes)
+        pause_bytes = min(
+            max(2 * self.memtable_size_bytes, PAUSE_SIZE_BYTES_MIN), self._memory.memtable_bytes
+        )
         throttle_bytes = (self.memtable_size_bytes + pause_bytes) // 2
         unflushed_bytes = sum(table.unflushed_bytes for table in self._tables.values())
         excess = (unflushed_bytes - throttle_bytes) / (pause_bytes - throttle_bytes)
+        self._dirty_share = self._measure_dirty_share()
+        excess = max(excess, 4 * self._dirty_share - 3)
         # After a failed flush, only the entries that delete can make room for the next one.
         can_flush = not self._space.has_flush_failed
         flush_bytes_per_s = self._committed_bytes / self._committing if self._committing and can_flush else 0
         self._driver.throttle.bytes_per_s = allowed_bytes_per_s(flush_bytes_per_s, excess)
         self._is_near_pause = excess > 0 or self._space.is_log_half_full()
-        self._driver.pause_applying(self._memtable_bytes >= pause_bytes and can_flush)
+        must_pause = self._memtable_bytes >= pause_bytes or self._dirty_share >= 1
+        self._driver.pause_applying(must_pause and can_flush)
+
+    def _measure_dirty_share(self) -> float:
+        """Assume that each row changes another page, as random keys do in a large store."""
+        usage = self._space.measured.usage
+        if usage.used_bytes <= self._memory.dirty_pages_bytes:
+            return 0.0
+        rows = max(map(len, self._tables.values()), default=0)
+        return rows * usage.page_bytes / self._memory.dirty_pages_bytes
 
     async def _maybe_flush(self) -> None:
         if self.due and not self.lock.locked():
@@ -240,8 +259,10 @@ class Flusher(Subsystem):
             for shard, replica in replicas.items():
                 rows[shard] = list(tables[shard].freeze().items())
                 rows[shard].extend(replica.local_rows())
+            self._dirty_share = 0.0
             rows[NODE_ROWS] = self._node.rows()
             count = sum(map(len, rows.values()))
+            tails_bytes = self._memory.log_tails_bytes // 2
             # Keep only the text. The exception refers to this frame, and that cycle would retain the rows.
             failure: str | None = None
             for part in _split_transactions(rows, sizes, self.memtable_size_bytes // PARTS_MAX):
@@ -267,7 +288,9 @@ class Flusher(Subsystem):
                     if shard in replicas:
                         tables[shard].thaw(flushed=True)
                         index = replicas[shard].flushed if shard in replaced else flushed[shard]
-                        replicas[shard].on_flushed(index, self._entries_retained)
+                        replicas[shard].on_flushed(
+                            index, self._entries_retained, tails_bytes // len(replicas), tails_bytes
+                        )
             if failure is not None:
                 for table in tables.values():
                     table.thaw(flushed=False)

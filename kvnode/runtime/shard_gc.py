@@ -1,7 +1,8 @@
 """Schedules the garbage collection of tombstones, watermarks, history and responses in the shards led here.
 
 `kvnode.shard.gc` decides what can be collected. This module decides when.
-It also proposes the steps of the keyspaces' unfinished deletions.
+It also proposes the steps of the keyspaces' unfinished deletions, and keeps what the replicas remember of
+past requests within the node's memory.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from functools import partial
 
 from kvnode import limits
 from kvnode.errors import CorruptRow
+from kvnode.memory_budget import AMPLE_BYTES, MemoryBudget, fair_share
 from kvnode.protocol.raft import leader
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import TICKS_PER_SECOND, Subsystem
@@ -52,12 +54,14 @@ class ShardGc(Subsystem):
         driver: Driver,
         retention: TombstoneRetention,
         space: Space,
+        memory: MemoryBudget,
         prefetcher: Prefetcher,
         corrupt_shards: Container[Shard],
     ) -> None:
         self._driver = driver
         self._retention = retention
         self._space = space
+        self._memory = memory
         self._prefetcher = prefetcher
         self._corrupt_shards = corrupt_shards
         self._prefetches: dict[Shard, Prefetch] = {}
@@ -76,6 +80,7 @@ class ShardGc(Subsystem):
         space = self._space
         self._ticks += 1
         self._trim_indexes()
+        self._shrink_past_requests()
         is_due = self._ticks % TICKS_PER_SECOND == 0 or space.wants_gc
         count_max = space.measured.rows_per_shard_max(limits.GC_TOMBSTONES_MAX)
         for shard, replica in driver.replicas.items():
@@ -155,7 +160,22 @@ class ShardGc(Subsystem):
             for keyspace in replica.machine.keyspaces.by_name.values():
                 keyspace.index.discard_before(keyspace.info.compacted)
                 indexes.append(keyspace.index)
-        limit_memory(indexes)
+        limit_memory(indexes, self._memory.keyspace_indexes_bytes)
+
+    def _shrink_past_requests(self) -> None:
+        """Shrink the replicas that remember the most. Replicated state shrinks only through a log entry."""
+        memory = self._memory
+        replicas = self._driver.replicas.values()
+        machines = [replica.machine for replica in replicas]
+        sessions = fair_share([each.clients.memory_bytes for each in machines], memory.client_sessions_bytes)
+        outcomes = fair_share([each.transactions.outcomes_bytes for each in machines], memory.outcomes_bytes)
+        recent = fair_share([each.eventual.recent_bytes for each in machines], memory.outcomes_bytes)
+        if min(sessions, outcomes, recent) == AMPLE_BYTES:
+            return
+        for replica in replicas:
+            replica.machine.eventual.shrink_recent(recent)
+            if not self._driver.out_of_space and replica.maybe_shrink(sessions, outcomes):
+                self._driver.wake(replica.shard)
 
     def _collect_history(self, replica: Replica, count_max: int, is_due: bool) -> None:
         """Collect once a second, and on every tick for as long as something is left."""

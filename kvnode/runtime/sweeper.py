@@ -40,8 +40,6 @@ class Sweeper(Subsystem):
         self._swept: dict[Shard, asyncio.Event] = {}
         """The shards that are not swept yet, in the order of their next steps."""
         self._waiters = 0
-        self.steps = 0
-        """The number of steps that have found rows to delete."""
 
     def start(self) -> None:
         """Resume the sweeps that a restart has interrupted, and delete the remains of transfers."""
@@ -85,7 +83,6 @@ class Sweeper(Subsystem):
     async def _run(self) -> None:
         while self._swept:
             shard = next(iter(self._swept))
-            self.steps += shard in self._store.shards_with_inactive_rows
             is_empty = await self._step(shard)
             swept = self._swept.pop(shard)
             if is_empty:

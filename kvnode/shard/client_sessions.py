@@ -2,7 +2,7 @@
 
 This is replicated state. Only log entries change it, and it takes the time only from their timestamps. It is
 bounded in count, size and idle time. A request whose result was evicted fails when it is retried. It never
-executes a second time.
+executes a second time. Large responses have rows of their own, and only a retry reads them.
 
 Invariant 12 of docs/guarantees.md has two parts:
 
@@ -26,7 +26,16 @@ from typing import Final, NamedTuple
 from kvapi.v1 import replication_pb2
 from kvnode import rules
 from kvnode.codec.messages import RequestId
-from kvnode.errors import CompareFailed, InvalidRequest, KvnodeError, OutcomeUnknown, SessionExpired
+from kvnode.errors import (
+    CompareFailed,
+    CorruptRow,
+    InvalidRequest,
+    KvnodeError,
+    OutcomeUnknown,
+    SessionExpired,
+)
+from kvnode.shard.placement import Table
+from kvnode.shard.row_layout import RESPONSE
 from kvnode.types import Hlc, Index, Value
 
 SKEW: Hlc = rules.CLOCK_SKEW_MS_MAX << 16
@@ -100,6 +109,16 @@ def answer_to_retry(
     return known.error() if isinstance(known, CompareFailure) else known
 
 
+class _LargeResponse:
+    """Stands in memory for a response that is in a row of its own."""
+
+    def __init__(self, size_bytes: int) -> None:
+        self.size_bytes = size_bytes
+
+
+_Kept = Result | _LargeResponse
+
+
 class _Session:
     """The remembered results of one client's writes to this shard."""
 
@@ -111,13 +130,18 @@ class _Session:
         self.active_at: Hlc = 0
         self.active_index: Index = 0
         self.size_bytes = 0
-        self.results: dict[int, Result] = {}
+        self.large_bytes = 0
+        """The part of `size_bytes` that is in rows of their own."""
+        self.results: dict[int, _Kept] = {}
         self.keys_digests: dict[int, int] = {}
         """The `RequestId.keys_digest` of each result that has one."""
 
     @property
     def response_bytes(self) -> int:
         return self.size_bytes - rules.RESULT_OVERHEAD_BYTES * len(self.results)
+
+    def response_key(self, sequence: int) -> bytes:
+        return RESPONSE + session_name(self.id, self.user.number) + sequence.to_bytes(8, "big")
 
 
 class _User:
@@ -130,6 +154,11 @@ class _User:
         self.sessions: OrderedDict[bytes, _Session] = OrderedDict()
         self.size_bytes = 0
         self.response_bytes = 0
+        self.large_bytes = 0
+
+    @property
+    def memory_bytes(self) -> int:
+        return rules.SESSION_MEMORY_BYTES * len(self.sessions) + self.size_bytes - self.large_bytes
 
 
 def session_name(session_id: bytes, owner: int) -> bytes:
@@ -140,17 +169,19 @@ def session_name(session_id: bytes, owner: int) -> bytes:
 class ClientSessions:
     """The client sessions of one shard."""
 
-    def __init__(self) -> None:
+    def __init__(self, table: Table) -> None:
+        self._table = table
         self.horizon: Hlc = 0
         """The latest activity timestamp of any session that has expired. It applies to all users."""
         self.time: Hlc = 0
         """The highest timestamp of any entry that carried a request id."""
         self.unflushed_bytes = 0
-        """The size of the responses in the sessions that the next flush must write."""
+        """The size of the small responses in the sessions that the next flush must write."""
         self._sessions: OrderedDict[bytes, _Session] = OrderedDict()
         """The sessions of all users, from least to most recently active."""
         self._users: dict[int, _User] = {}
         self._size_bytes = 0
+        self._large_bytes = 0
         self._changed: dict[bytes, int] = {}
         """The changed rows by name, each with its share of `unflushed_bytes`."""
 
@@ -161,6 +192,11 @@ class ClientSessions:
     def response_bytes(self) -> int:
         """The size of all stored responses."""
         return sum([user.response_bytes for user in self._users.values()])
+
+    @property
+    def memory_bytes(self) -> int:
+        """The approximate memory of all sessions."""
+        return rules.SESSION_MEMORY_BYTES * len(self._sessions) + self._size_bytes - self._large_bytes
 
     # ---- lookup --------------------------------------------------------------------------------------------
 
@@ -188,7 +224,12 @@ class ClientSessions:
             return None if is_new else self._expired(request)
         if session.keys_digests.get(request.sequence, 0) != request.keys_digest:
             return InvalidRequest("request", "this request id was already used for other keys; use a new id")
-        return result
+        if not isinstance(result, _LargeResponse):
+            return result
+        try:
+            return TxnResult(self._table.get(session.response_key(request.sequence)) or b"")
+        except CorruptRow:  # Only the client's answer depends on the row. The store has reported it.
+            return LOST
 
     def _horizon_of(self, owner: int) -> Hlc:
         user = self._users.get(owner)
@@ -224,7 +265,7 @@ class ClientSessions:
             or session.size_bytes > rules.CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX
         ):
             self._forget_lowest(session)
-        self._on_changed(name, session.response_bytes)
+        self._on_changed(name, session.response_bytes - session.large_bytes)
         while len(self._sessions) > rules.CLIENT_SESSIONS_PER_SHARD_MAX:
             self._evict(max(self._users.values(), key=_by_sessions))
         while self._size_bytes > rules.CLIENT_RESULTS_SIZE_BYTES_MAX and len(self._sessions) > 1:
@@ -244,24 +285,35 @@ class ClientSessions:
         session.user.sessions[name] = session
         return session
 
-    def _store(self, session: _Session, sequence: int, result: Result, keys_digest: int) -> None:
+    def _store(self, session: _Session, sequence: int, result: _Kept, keys_digest: int) -> None:
         # A client that reuses the id of a prepared transaction for another write has a result already.
         if sequence in session.results:
             self._remove(session, sequence)
+        if isinstance(result, TxnResult) and len(result.response) > rules.SMALL_RESPONSE_SIZE_BYTES:
+            self._table.put(session.response_key(sequence), result.response)
+            result = _LargeResponse(len(result.response))
         session.results[sequence] = result
         if keys_digest:
             session.keys_digests[sequence] = keys_digest
-        self._count(session, _size(result), 1)
+        self._count(session, result, 1)
 
     def _remove(self, session: _Session, sequence: int) -> None:
         session.keys_digests.pop(sequence, 0)
-        self._count(session, -_size(session.results.pop(sequence)), -1)
+        result = session.results.pop(sequence)
+        if isinstance(result, _LargeResponse):
+            self._table.delete(session.response_key(sequence))
+        self._count(session, result, -1)
 
-    def _count(self, session: _Session, size_bytes: int, results: int) -> None:
+    def _count(self, session: _Session, result: _Kept, sign: int) -> None:
+        size_bytes = sign * _size(result)
         session.size_bytes += size_bytes
         session.user.size_bytes += size_bytes
-        session.user.response_bytes += size_bytes - results * rules.RESULT_OVERHEAD_BYTES
+        session.user.response_bytes += size_bytes - sign * rules.RESULT_OVERHEAD_BYTES
         self._size_bytes += size_bytes
+        if isinstance(result, _LargeResponse):
+            session.large_bytes += sign * result.size_bytes
+            session.user.large_bytes += sign * result.size_bytes
+            self._large_bytes += sign * result.size_bytes
 
     def _on_changed(self, name: bytes, response_bytes: int) -> None:
         self.unflushed_bytes += response_bytes - self._changed.get(name, 0)
@@ -279,6 +331,13 @@ class ClientSessions:
                     if not isinstance(result, WriteResult):
                         self._store(session, sequence, LOST, session.keys_digests.get(sequence, 0))
                 self._on_changed(name, 0)
+
+    def shrink(self, memory_bytes_max: int) -> None:
+        """Evict sessions of the users who take the most memory, until the rest fits or a step is over."""
+        for _ in range(rules.EVICTIONS_PER_ENTRY_MAX):
+            if self.memory_bytes <= memory_bytes_max:
+                return
+            self._evict(max(self._users.values(), key=_by_memory))
 
     def forget_all(self, now: Hlc) -> None:
         """Drop all results, so that the shard cannot tell the outcome of any request started by `now`."""
@@ -307,7 +366,8 @@ class ClientSessions:
     def _drop(self, name: bytes) -> _Session:
         session = self._sessions.pop(name)
         del session.user.sessions[name]
-        self._count(session, -session.size_bytes, -len(session.results))
+        for sequence in list(session.results):
+            self._remove(session, sequence)
         self._on_changed(name, 0)
         return session
 
@@ -362,7 +422,13 @@ def _by_response_bytes(user: _User) -> tuple[int, int]:
     return user.response_bytes, user.number
 
 
-def _size(result: Result) -> int:
+def _by_memory(user: _User) -> tuple[int, int]:
+    return user.memory_bytes, user.number
+
+
+def _size(result: _Kept) -> int:
+    if isinstance(result, _LargeResponse):
+        return rules.RESULT_OVERHEAD_BYTES + result.size_bytes
     if isinstance(result, TxnResult):
         return rules.RESULT_OVERHEAD_BYTES + len(result.response)
     return rules.RESULT_OVERHEAD_BYTES + (len(result.message) if isinstance(result, CompareFailure) else 0)
@@ -381,6 +447,8 @@ def _encode(session: _Session) -> bytes:
         stored = row.results.add(sequence=sequence, keys_digest=session.keys_digests.get(sequence, 0))
         if isinstance(result, TxnResult):
             stored.response = result.response
+        elif isinstance(result, _LargeResponse):
+            stored.response_size_bytes = result.size_bytes
         elif isinstance(result, CompareFailure):
             stored.compare_failed, stored.message = result
         else:
@@ -390,7 +458,9 @@ def _encode(session: _Session) -> bytes:
     return row.SerializeToString()
 
 
-def _decode_result(stored: replication_pb2.ClientSession.Result) -> Result:
+def _decode_result(stored: replication_pb2.ClientSession.Result) -> _Kept:
+    if stored.response_size_bytes:
+        return _LargeResponse(stored.response_size_bytes)
     if stored.HasField("compare_failed"):
         return CompareFailure(stored.compare_failed, stored.message)
     if stored.revision:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections import OrderedDict, deque
+from collections import deque
 from typing import Final
 
 from kvapi.v1 import kv_pb2
@@ -25,16 +25,17 @@ from kvnode.shard.evaluate import Write as StrongWrite
 from kvnode.shard.evaluate import dependent_keys
 from kvnode.shard.event_buffer import Source
 from kvnode.shard.quarantine import Quarantine
-from kvnode.shard.row_layout import SUPERSEDED, WAITING, after_prefix
+from kvnode.shard.row_layout import WAITING, after_prefix
 from kvnode.shard.row_writer import RowWriter, inherited_order
 from kvnode.shard.rows import Rows
-from kvnode.shard.superseded import Settled, SupersededRecord, decode_superseded, encode_superseded
+from kvnode.shard.superseded import Settled, SupersededLog, SupersededRecord
 from kvnode.shard.tombstone_archive import TombstoneArchive
 from kvnode.shard.version import Version, encode_version
 from kvnode.types import Hlc, Index, Origin, Term
 
 EVENTUAL: Final[int] = kv_pb2.EVENT_CAUSE_EVENTUAL
 _U64: Final = struct.Struct(">Q")
+_RECENT_OVERHEAD_BYTES: Final = 250
 NOTHING_ARRIVED: Final = Watermarks()
 """Stands in for the watermarks while they also cover writes that a lock has blocked."""
 
@@ -50,7 +51,6 @@ class EventualWrites:
         self._writer = writer
         self._locks = locks
         self.sequenced = sequenced
-        self.superseded_total = superseded_total
         self.settled: list[Settled] = []
         """The traced or superseded writes that were applied since the last `Replica.ready`."""
         self.recent: deque[tuple[Origin, int, Index, bytes]] = deque()
@@ -58,10 +58,9 @@ class EventualWrites:
 
         This serves status queries only and is not replicated state.
         """
-        self.superseded: OrderedDict[tuple[Origin, int], SupersededRecord] = OrderedDict()
-        for _, row in rows.table.scan(SUPERSEDED, after_prefix(SUPERSEDED)):
-            record = decode_superseded(row)
-            self.superseded[record.origin, record.sequence] = record
+        self.recent_bytes = 0
+        """The approximate memory of `recent`."""
+        self.superseded = SupersededLog(rows.table, superseded_total)
         self.quarantine = Quarantine(rows.table, rows.meter)
         self.blocked = BlockedWrites()
         for key, row in rows.table.scan(WAITING, after_prefix(WAITING)):
@@ -212,18 +211,17 @@ class EventualWrites:
             order=register.order.encode(),
         )
         self.recent.append((write.origin, write.sequence, index, write.key))
+        self.recent_bytes += _RECENT_OVERHEAD_BYTES + len(write.key)
         if len(self.recent) > limits.SEQUENCED_WRITES_PER_SHARD_MAX:
-            self.recent.popleft()
+            self.shrink_recent(self.recent_bytes - 1)
+
+    def shrink_recent(self, size_bytes_max: int) -> None:
+        """Forget the oldest of the recently applied writes until the rest fits."""
+        while self.recent_bytes > size_bytes_max:
+            self.recent_bytes -= _RECENT_OVERHEAD_BYTES + len(self.recent.popleft()[3])
 
     def _remember_superseded(self, record: SupersededRecord) -> None:
-        self.superseded_total += 1
-        self._rows.table.put(SUPERSEDED + _U64.pack(self.superseded_total), encode_superseded(record))
-        self.superseded[record.origin, record.sequence] = record
-        if len(self.superseded) > rules.SUPERSEDED_WRITES_PER_SHARD_MAX:
-            self.superseded.popitem(last=False)
-            self._rows.table.delete(
-                SUPERSEDED + _U64.pack(self.superseded_total - rules.SUPERSEDED_WRITES_PER_SHARD_MAX)
-            )
+        self.superseded.add(record)
         self._writer.mix(record.key)
 
     def apply_blocked(self, index: Index, now: Hlc, released: Locks) -> None:

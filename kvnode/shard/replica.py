@@ -163,6 +163,7 @@ class Replica:
         self._led_term: Term = 0
         self._history_collected_at: Index = 0
         self._deletions_continued_at: Index = 0
+        self._shrunk_at: Index = 0
         self._all_applied: tuple[Term, Seconds] = (0, 0.0)
         """The term and time at which this replica, as leader, had last applied every committed entry."""
         self._pending_rows = PendingWriteRows()
@@ -487,19 +488,28 @@ class Replica:
             self._has_new_pending = True
         self.raft.on_durable(mark.index, mark.term, mark.hard_term, now)
 
-    def on_flushed(self, index: Index, entries_retained: int) -> None:
-        """Compact the log after the store has been synced up to `index`, retaining a bounded tail."""
+    def on_flushed(
+        self,
+        index: Index,
+        entries_retained: int,
+        tail_bytes: int = UNLIMITED,
+        snapshot_bytes: int = UNLIMITED,
+    ) -> None:
+        """Compact the log after the store has been synced up to `index`, retaining a bounded tail.
+
+        The tail has at most `entries_retained` entries and `tail_bytes`. During a snapshot for a follower,
+        it has up to `snapshot_bytes`, so that the follower does not need another one right afterwards.
+        """
         self.flushed = max(self.flushed, index)
         self.machine.announced = max(self.machine.announced, index)
         self._pending_rows.on_flushed()
         log = self.raft.log
         floor = leader.snapshot_floor(self.raft)
         kept_from = self.flushed - entries_retained
-        size_max = limits.LOG_TAIL_SIZE_BYTES_MAX
         if floor is not None:
             kept_from = min(kept_from, floor)
-            size_max = limits.LOG_TAIL_SIZE_BYTES_MAX_FOR_SNAPSHOT
-        log.compact(min(self.flushed, max(log.offset, kept_from, log.tail_start(self.flushed, size_max))))
+            tail_bytes = snapshot_bytes
+        log.compact(min(self.flushed, max(log.offset, kept_from, log.tail_start(self.flushed, tail_bytes))))
 
     def before_freeze(self) -> Index:
         """Write the in-memory state to the table before a flush, and return the applied index."""
@@ -583,6 +593,21 @@ class Replica:
         if self.takes_proposals:
             command = Command(hlc=self.clock(), collect=CollectCommand(responses=True))
             leader.propose(self.raft, [command.encode()])
+
+    def maybe_shrink(self, sessions_bytes_max: int, outcomes_bytes_max: int) -> bool:
+        """On the leader, propose to evict what exceeds these sizes. Return True if an entry was proposed."""
+        if not self.takes_proposals or self.applied < self._shrunk_at:
+            return False
+        collect = CollectCommand()
+        # Evicting an eighth more makes these entries rare.
+        if self.machine.clients.memory_bytes > sessions_bytes_max:
+            collect.sessions_bytes_max = sessions_bytes_max * 7 // 8
+        if self.machine.transactions.outcomes_bytes > outcomes_bytes_max:
+            collect.outcomes_bytes_max = outcomes_bytes_max * 7 // 8
+        if collect.sessions_bytes_max is None and collect.outcomes_bytes_max is None:
+            return False
+        self._shrunk_at = leader.propose(self.raft, [Command(hlc=self.clock(), collect=collect).encode()])
+        return True
 
     def maybe_collect_history(self, count_max: int, is_urgent: bool) -> bool:
         """On the leader, propose to delete the history that keyspaces no longer keep.
@@ -739,6 +764,7 @@ class Replica:
             self._led_term = led_term
             self._history_collected_at = 0
             self._deletions_continued_at = 0
+            self._shrunk_at = 0
             self._sequencer.stop()
             if led_term:
                 self._fail_proposals(lambda index, proposal: self.raft.log.term(index) != proposal.term)

@@ -15,6 +15,7 @@
 | e + number (8 bytes) | one of the last `TRANSACTION_OUTCOMES_PER_SHARD_MAX` transaction outcomes |
 | c + session [+ user (4 bytes)] | the results of a client's writes |
 | c + user (4 bytes) | the horizon of a user whose sessions were evicted |
+| C + session [+ user (4 bytes)] + sequence (8 bytes) | a large response among a client's results |
 | x + lease time (8 bytes) + key | a key that expires at that time (`expiry.py`) |
 | k + lease (8 bytes) + key | a key that is attached to that lease |
 | q + number (8 bytes) | a group of leases (`leases.py`) |
@@ -54,6 +55,7 @@ WAITING: Final = b"w"
 PREPARED: Final = b"p"
 ENDED: Final = b"e"
 CLIENT: Final = b"c"
+RESPONSE: Final = b"C"
 HORIZONS: Final = b"n"
 HISTORY: Final = b"h"
 KEYSPACE: Final = b"j"

@@ -166,6 +166,8 @@ def _is_message(prefix: bytes, rest: bytes, row: bytes) -> bool:
     if prefix == b"c":
         session = replication_pb2.ClientSession.FromString(row)
         return session_name(session.session, session.owner) == rest
+    if prefix == b"C":
+        return len(rest) > _NUMBER.size and len(row) > rules.SMALL_RESPONSE_SIZE_BYTES
     if prefix == b"e":
         return rest == _NUMBER.pack(replication_pb2.EndedTransaction.FromString(row).number)
     if prefix == b"p":

@@ -140,7 +140,7 @@ class StateMachine:
         session_horizon, session_time, horizon, ends = (
             HORIZON_FIELDS.unpack(horizons) if horizons else (0, 0, 0, 0)
         )
-        self.clients = ClientSessions()
+        self.clients = ClientSessions(self.table)
         self.clients.restore(self._stored(CLIENT), session_horizon, session_time)
         # Count the reload as a release, so that lock waiters check again. The new rows may have resolved
         # their transaction.
@@ -166,7 +166,7 @@ class StateMachine:
             self.applied_term,
             self.state_hash,
             self.rows.gc_threshold,
-            self.eventual.superseded_total,
+            self.eventual.superseded.total,
             self.rows.keys,
             self.rows.tombstones,
         )
@@ -308,6 +308,10 @@ class StateMachine:
     def _on_collect(self, command: CollectCommand) -> None:
         if command.responses:
             self.clients.discard_responses()
+        if command.sessions_bytes_max is not None:
+            self.clients.shrink(command.sessions_bytes_max)
+        if command.outcomes_bytes_max is not None:
+            self.transactions.shrink(command.outcomes_bytes_max)
         self.announced = max(self.announced, command.committed)
         self.eventual.quarantine.discard(command.discard_quarantined)
         self._writer.collect(command)

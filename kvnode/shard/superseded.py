@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import struct
+from itertools import islice
 from typing import Final, NamedTuple
 
+from kvnode import rules
 from kvnode.protocol.eventual.conflict import Superseded
 from kvnode.protocol.eventual.write import Write
+from kvnode.shard.placement import Table
+from kvnode.shard.row_layout import SUPERSEDED, after_prefix
 from kvnode.types import Hlc, Index, Origin
 
 _SUPERSEDED: Final = struct.Struct(">QBQQQQ")
@@ -53,6 +57,47 @@ def decode_superseded(row: bytes) -> SupersededRecord:
     origin = Origin(row[begin : begin + size].decode(), incarnation)
     outcome = Superseded(reason, by)
     return SupersededRecord(origin, sequence, row[begin + size :], revision, outcome, hlc)
+
+
+class SupersededLog:
+    """The records of a shard's last superseded writes. Only their ids are kept in memory."""
+
+    def __init__(self, table: Table, total: int) -> None:
+        """Load the ids. `total` counts all writes that the shard has ever superseded."""
+        self._table = table
+        self.total = total
+        self._numbers: dict[tuple[Origin, int], int] = {}
+        origins: dict[Origin, Origin] = {}
+        for key, row in table.scan(SUPERSEDED, after_prefix(SUPERSEDED)):
+            record = decode_superseded(row)
+            origin = origins.setdefault(record.origin, record.origin)
+            self._numbers[origin, record.sequence] = int.from_bytes(key[1:], "big")
+
+    def __len__(self) -> int:
+        return len(self._numbers)
+
+    def add(self, record: SupersededRecord) -> None:
+        """Store a record, and drop the oldest one if there are too many."""
+        self.total += 1
+        self._table.put(_key(self.total), encode_superseded(record))
+        self._numbers[record.origin, record.sequence] = self.total
+        if len(self._numbers) > rules.SUPERSEDED_WRITES_PER_SHARD_MAX:
+            self._table.delete(_key(self._numbers.pop(next(iter(self._numbers)))))
+
+    def find(self, origin: Origin, sequence: int) -> SupersededRecord | None:
+        """Return the record of a write, or None if there is none. Raises `CorruptRow`."""
+        number = self._numbers.get((origin, sequence))
+        row = None if number is None else self._table.get(_key(number))
+        return None if row is None else decode_superseded(row)
+
+    def latest(self, count: int = rules.SUPERSEDED_WRITES_PER_SHARD_MAX) -> list[SupersededRecord]:
+        """Return up to `count` records, newest first. Raises `CorruptRow`."""
+        rows = self._table.scan(SUPERSEDED, after_prefix(SUPERSEDED), True)
+        return [decode_superseded(row) for _, row in islice(rows, count)]
+
+
+def _key(number: int) -> bytes:
+    return SUPERSEDED + number.to_bytes(8, "big")
 
 
 def operation_id(shard: int, origin: Origin, sequence: int) -> str:

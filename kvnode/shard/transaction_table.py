@@ -314,10 +314,25 @@ class TransactionTable:
         self._changed_ends[outcome.number] = txn
         self._insert(txn, outcome)
         if len(self.ended) > rules.TRANSACTION_OUTCOMES_PER_SHARD_MAX:
-            forgotten, old = self.ended.popitem(last=False)
-            self.horizon = max(self.horizon, forgotten.start)
-            self._drop_row(old.number, forgotten)
+            self._evict()
         return outcome
+
+    @property
+    def outcomes_bytes(self) -> int:
+        """The approximate memory of the outcomes that may be evicted."""
+        return rules.OUTCOME_MEMORY_BYTES * len(self.ended)
+
+    def shrink(self, outcomes_bytes_max: int) -> None:
+        """Evict the oldest outcomes until the rest fits or a step is over."""
+        for _ in range(rules.EVICTIONS_PER_ENTRY_MAX):
+            if self.outcomes_bytes <= outcomes_bytes_max:
+                return
+            self._evict()
+
+    def _evict(self) -> None:
+        forgotten, old = self.ended.popitem(last=False)
+        self.horizon = max(self.horizon, forgotten.start)
+        self._drop_row(old.number, forgotten)
 
     def _insert(self, txn: Txn, outcome: TxnOutcome) -> None:
         if outcome.unresolved:

@@ -18,14 +18,15 @@ import structlog
 from kvapi.v1.failure_detection_pb2 import SpaceReport
 from kvnode.codec.messages import LogEntry
 from kvnode.errors import ErrorKind, KvnodeError, NoSpace, Overloaded, Unavailable
+from kvnode.memory_budget import PENDING_WRITE_BYTES, MemoryBudget
 from kvnode.protocol.eventual.pending import UNLIMITED
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.shard.growth import adds_data
 from kvnode.shard.replica import Replica
 from kvnode.shard.space_budget import ENTRY_OVERHEAD_BYTES, Growth
 from kvnode.space.admission import STILL_WORKS, Admission, admission_of, explain_full
-from kvnode.space.capacity import Layout, capacity_of, mib
-from kvnode.space.log_budget import LogBudget, unapplied_bytes
+from kvnode.space.capacity import Layout, mib
+from kvnode.space.log_budget import LogBudget, pending_totals, unapplied_bytes
 from kvnode.space.measurements import FLUSH_SIZE_BYTES_MIN, SpaceMeasurements
 from kvnode.space.peers import PeerSpace, copies
 from kvnode.storage.disk import BALLAST_NAME, Disk, OutOfSpace
@@ -69,6 +70,7 @@ class Space:
         self,
         me: NodeName,
         layout: Layout,
+        memory: MemoryBudget,
         disk: Disk,
         store: Store,
         driver: Driver,
@@ -77,6 +79,7 @@ class Space:
     ) -> None:
         self._me = me
         self.layout = layout
+        self._memory = memory
         self._disk = disk
         self._store = store
         self._driver = driver
@@ -94,6 +97,8 @@ class Space:
         """The bytes that writes may add before the next tick."""
         self._burst_room_bytes = 0
         """The bytes that writes may add before the next tick without making the next flush too large."""
+        self._pending_room_bytes = 0
+        """The memory that pending eventual writes may still take before the next tick."""
         self._floor_room_bytes = 0
         """The bytes that entries may add before the next tick without reaching the floor."""
         self._in_flight_bytes = layout.proposed_bytes
@@ -140,6 +145,7 @@ class Space:
             replica.raft.on_disk_full(self._driver.out_of_space or now < self._overrun_until.get(shard, now))
             if replica.is_leader and replica.pending_writes.size and replica.pending_writes.has_unproposed:
                 self._driver.wake(shard)  # Its writes may have been waiting for room.
+        self._pending_room_bytes = self._memory.pending_room_bytes(*pending_totals(self._replicas.values()))
         self._floor_room_bytes = capacity.floor_bytes - taken_bytes
         if taken_bytes < capacity.promised_bytes:
             self._in_flight_bytes = self.layout.proposed_bytes
@@ -333,11 +339,13 @@ class Space:
 
         A leader may use an eighth of the reserve for writes that it can sequence at once, and its followers a
         quarter. Otherwise nodes that are full of pending writes would wait for each other, and clients would
-        find no key to delete.
+        find no key to delete. For the same reason, such a leader may exceed the memory for pending writes.
         """
         replica = self._replicas[shard]
         room_bytes = self.headroom_bytes
-        if self.is_restricted and replica.is_leader and not replica.pending_writes.has_unproposed:
+        if not replica.is_leader or replica.pending_writes.has_unproposed:
+            room_bytes = min(room_bytes, self._pending_room_bytes)
+        elif self.is_restricted:
             room_bytes = max(
                 room_bytes,
                 min(room_bytes + self.measured.capacity.reserve_bytes // 8, self.bytes_to_sequence(shard)),
@@ -347,8 +355,9 @@ class Space:
         )
 
     def on_recorded(self, size_bytes: int) -> None:
-        """Count the WAL record of an eventual write."""
+        """Count an eventual write that the node has stored, and its WAL record."""
         self.log.eventual_bytes += size_bytes + ENTRY_OVERHEAD_BYTES
+        self._pending_room_bytes -= size_bytes + PENDING_WRITE_BYTES
 
     def bytes_to_sequence(self, shard: Shard) -> int:
         """Return how many bytes of the leader's pending writes a majority of the shard has room for."""
@@ -492,33 +501,22 @@ class Space:
     def _explain(self) -> str:
         return explain_full(self._me, self.measured, self.layout, has_flush_failed=self.has_flush_failed)
 
-    def check_snapshot(self, replica: Replica, sender: NodeName, size_bytes: int, file_bytes: int) -> None:
-        """Raise `OutOfSpace` unless there is room for `size_bytes` more of a snapshot.
+    def check_snapshot(self, shard: Shard, size_bytes: int, file_bytes: int) -> None:
+        """Raise `OutOfSpace` unless `size_bytes` more of a snapshot leave half of the reserve (invariant 31).
 
-        A snapshot must leave half of the reserve, or an eighth if the old rows will make up for it. The
-        store's file, which had `file_bytes` when the snapshot began, does not shrink by itself. This check
-        must therefore stop a snapshot before it takes the space of the WAL (invariant 31).
+        `file_bytes` is the size of the store's file when the snapshot began.
         """
         measured = self.measured
         usage = self._store.usage()
         unflushed_bytes = measured.used_bytes - (measured.usage.used_bytes - measured.usage.inactive_bytes)
         used_bytes = usage.used_bytes + unflushed_bytes
-        size_bytes_max = self._snapshot_bytes_max()
-        if self._will_fit(replica, sender):
-            margin_bytes = measured.capacity.reserve_bytes // 8
-            if usage.inactive_bytes + size_bytes <= max(margin_bytes, FLUSH_SIZE_BYTES_MIN):
-                return  # A small snapshot is the only way to empty a node that is beyond its capacity.
-            used_bytes = usage.used_bytes
-            # A quota must not keep a node from catching up whose data will be within that quota.
-            capacity = capacity_of(measured.disk_usage._replace(quota_bytes=0), self.layout)
-            size_bytes_max = capacity.size_bytes - margin_bytes
         # A file that grows has no free pages, or they are too scattered, or a backup still needs them.
         if usage.file_bytes > file_bytes + measured.capacity.reserve_bytes // 32:
             used_bytes = max(used_bytes, usage.file_bytes)
-        if used_bytes + size_bytes > size_bytes_max:
+        if used_bytes + size_bytes > self._snapshot_bytes_max():
             raise OutOfSpace(
-                f"{self._me} uses {mib(used_bytes)} of at most {mib(size_bytes_max)}, "
-                f"which leaves no room for the rest of a snapshot of shard {replica.shard}"
+                f"{self._me} uses {mib(used_bytes)} of at most {mib(self._snapshot_bytes_max())}, "
+                f"which leaves no room for the rest of a snapshot of shard {shard}"
             )
 
     def snapshot_room_bytes(self, sender: NodeName) -> int:
@@ -539,18 +537,13 @@ class Space:
     def _snapshot_bytes_max(self) -> int:
         return self.measured.capacity.size_bytes - self.measured.capacity.reserve_bytes // 2
 
-    def _will_fit(self, replica: Replica, sender: NodeName) -> bool:
-        """Return True if a snapshot replaces rows, whose size is unknown, and all its sender's data fits."""
-        return (
-            replica.applied > 0
-            and sender in self.peers.reports
-            and self.peers.reports[sender].used_bytes <= self._snapshot_bytes_max()
-        )
+    def may_fit_after_discarding(self, sender: NodeName) -> bool:
+        """Return False if the node is full and the sender has more data than it could hold even if empty."""
+        report = self.peers.reports.get(sender)
+        return not self.is_full or (report is not None and report.used_bytes <= self._snapshot_bytes_max())
 
-    def on_snapshot_refused(self, replica: Replica, sender: NodeName) -> None:
+    def on_snapshot_refused(self) -> None:
         """Record that a snapshot did not fit, so that the leaders stop counting on this node."""
-        if self._will_fit(replica, sender):
-            self._disk.release_ballast()
         self._stuck_until = self._driver.time() + REFUSAL_TIME
 
     # ---- flushes and the ballast ---------------------------------------------------------------------------

@@ -10,6 +10,7 @@ none of them can commit before that (Ongaro 2014, section 3.6.2). The leader's o
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from kvnode.codec.messages import LogEntry
@@ -30,6 +31,16 @@ def _bytes_after(replica: Replica, index: Index) -> int:
 def unapplied_bytes(replica: Replica) -> int:
     """Return the size of the replica's entries that are not applied."""
     return _bytes_after(replica, replica.applied)
+
+
+def pending_totals(replicas: Iterable[Replica]) -> tuple[int, int]:
+    """Return the number and the size of the replicas' pending eventual writes."""
+    count = 0
+    size_bytes = 0
+    for replica in replicas:
+        count += replica.pending_writes.size
+        size_bytes += replica.pending_writes.size_bytes
+    return count, size_bytes
 
 
 class LogBudget:

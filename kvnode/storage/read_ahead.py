@@ -57,14 +57,11 @@ class ReadAhead:
             return False
 
 
-def memory_bytes(proc: Path = portable.PROC, cgroups: Path = portable.CGROUPS, pid: int = 0) -> int:
-    """Return the memory that a process may use: the limit of its control groups, or most of the host's.
-
-    A `pid` of 0 means this process.
-    """
+def memory_bytes(proc: Path = portable.PROC, cgroups: Path = portable.CGROUPS) -> int:
+    """Return the memory that this process may use: the limit of its control groups, or most of the host's."""
     limits = [int(os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE * HOST_SHARE)]
     with suppress(OSError):
-        for line in (proc / str(pid or "self") / "cgroup").read_text().splitlines():
+        for line in (proc / "self/cgroup").read_text().splitlines():
             _, controllers, path = line.split(":", 2)
             group = Path(path.removeprefix("/"))
             for name in (group, *group.parents):

@@ -395,7 +395,7 @@ class Wal:
 
         Args:
             flushed: The index of each shard that the flush has stored and synced, together with its pending
-                eventual writes. `NODE_ROWS` stands for the node's events. Other shards keep all their records.
+                eventual writes. `NODE_ROWS` stands for the node's events. Other shards keep their records.
         """
         self._note(self._live.flush_ended(flushed))
         freed = self._free_segments()

@@ -317,6 +317,8 @@ def transaction_limits(log: Recorder) -> None:
         for number in range(first, rules.TRANSACTION_OUTCOMES_PER_SHARD_MAX + 2):
             log.do(resolve={"transaction": _id(number)})
     log.prepare(1, put(), what="of a forgotten transaction")
+    for size_bytes in (log.machine.transactions.outcomes_bytes - 1_000, 0):
+        log.do(f"of the outcomes above {size_bytes} bytes", collect={"outcomes_bytes_max": size_bytes})
 
 
 def session_limits(log: Recorder) -> None:
@@ -333,6 +335,8 @@ def session_limits(log: Recorder) -> None:
     with log.step("open too many sessions"):
         for session in range(1, rules.CLIENT_SESSIONS_PER_SHARD_MAX + 2):
             write("", session, 1, NOW + session)
+    for size_bytes in (log.machine.clients.memory_bytes - 5_000, 0):
+        log.do(f"of the sessions above {size_bytes} bytes", collect={"sessions_bytes_max": size_bytes})
     later = NOW + (rules.CLIENT_SESSION_IDLE_MS_MAX << 16) + 5_000
     write("after half of the sessions have been idle for too long", 0, 1, later)
     later += 10_000
@@ -344,6 +348,7 @@ def session_limits(log: Recorder) -> None:
     with log.step("keep too large results in all sessions"):
         for session in range(rules.CLIENT_RESULTS_SIZE_BYTES_MAX // MIB):
             write("", 20_001 + session, 1, later + 1 + session, **read)
+    write("retried with a large response", 20_032, 1, later + 32, **read)
     log.do("of the responses", collect={"responses": True})
     log.do(put={"key": b"large", "value": bytes(rules.SMALL_RESPONSE_SIZE_BYTES)})
     for what in ("on a full store", "retried"):

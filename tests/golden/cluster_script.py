@@ -235,7 +235,7 @@ class ScriptCluster(PureCluster):
         node, incarnation, sequence = operation.split(".")
         replica = self.nodes[name].replica
         origin = Origin(node, int(incarnation))
-        superseded = replica.machine.eventual.superseded.get((origin, int(sequence)))
+        superseded = replica.machine.eventual.superseded.find(origin, int(sequence))
         if superseded is not None:
             reason = kv_pb2.SupersededReason.Name(superseded.outcome.reason).removeprefix(
                 "SUPERSEDED_REASON_"

@@ -232,9 +232,12 @@ def shard_facts(shard: PureShard) -> dict[str, str]:
             f"{w.origin.node}.{w.origin.incarnation}.{w.sequence}"
             for w in machine.eventual.blocked.at_key(key)
         )
-    for (origin, sequence), record in machine.eventual.superseded.items():
+    for record in reversed(machine.eventual.superseded.latest()):
+        origin = record.origin
         reason = kv_pb2.SupersededReason.Name(record.outcome.reason).removeprefix("SUPERSEDED_REASON_")
-        facts[f"{origin.node}.{origin.incarnation}.{sequence}"] = f"superseded at {record.revision}: {reason}"
+        facts[f"{origin.node}.{origin.incarnation}.{record.sequence}"] = (
+            f"superseded at {record.revision}: {reason}"
+        )
     return facts
 
 

@@ -247,7 +247,7 @@ def test_follower_without_room_for_its_backlog_catches_up_after_deletes() -> Non
 
 
 @pytest.mark.any_transport
-def test_store_returns_to_its_quota_after_a_snapshot() -> None:
+def test_follower_without_room_for_two_copies_is_rebuilt_within_its_quota() -> None:
     """The old rows and the new ones together exceed the quota."""
     quota_bytes = 8 * MIB
     settings = {
@@ -267,7 +267,7 @@ def test_store_returns_to_its_quota_after_a_snapshot() -> None:
         cluster.stop("n3")
         write()
         cluster.start("n3")
-        harness.await_log(cluster, "n3", "compacted")
+        harness.await_log(cluster, "n3", "discarding the replica's old rows")
         harness.await_agreement(cluster)
         files = cluster.node("n3").data_path.rglob("*")
         assert sum(path.stat().st_blocks * 512 for path in files) <= quota_bytes

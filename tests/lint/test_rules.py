@@ -8,7 +8,6 @@ import re
 from tests.support.source_files import ROOT
 
 WITHOUT_EFFECT = {
-    "KEYSPACE_INDEXES_SIZE_BYTES_MAX",  # Entries never use the index of a history.
     "SEQUENCED_WRITES_PER_SHARD_MAX",  # This list serves only queries, and is not replicated.
 }
 _BOUND = re.compile(r"^(\w*_(?:MAX|MIN|MS|COST|BYTES|WORK|DEFAULT|PER_\w+))\b.* = \W*\d", re.MULTILINE)
@@ -18,6 +17,7 @@ LOCAL_BOUNDS = {
     "protocol.two_phase_commit.sorted_masks": "RUN_KEYS_MAX",
     "protocol.counter_value": "NUMBER_MIN NUMBER_MAX DIGITS_MAX",
     "shard.event_buffer": "ORDINAL_MAX EVENT_OVERHEAD_BYTES BLOCK_SIZE_BYTES_MIN BLOCK_SIZE_BYTES_MAX",
+    "shard.eventual_writes": "_RECENT_OVERHEAD_BYTES",
     "shard.expiry": "LOOKAHEAD_MS",
     "shard.keyspace.change_index": (
         "SEGMENT_CHANGES_MAX _SEGMENT_SIZE_BYTES_MAX _KEY_OVERHEAD_BYTES _KEYS_PER_UNIT"
@@ -34,6 +34,7 @@ LOCAL_BOUNDS = {
     "shard.row_validation": "_KEY_SIZE_BYTES_MAX",
     "shard.rows": "_ROW_COST _TOMBSTONE_COST",
     "shard.sequences": "_NUMBER_MAX",
+    "shard.space_budget": "ENTRY_OVERHEAD_BYTES",
     "shard.state_machine": "_ENTRY_COST",
 }
 """The bounds outside `kvnode.rules`. Each has no effect on an entry, or a frozen log reaches it."""

@@ -414,7 +414,7 @@ class InvariantChecker:
                 eventual.hlc, min(eventual.hlc, now + SKEW)
             )
             self._note_coalesced(replica, index, eventual)
-            lost = machine.eventual.superseded.get((origin, eventual.sequence))
+            lost = machine.eventual.superseded.find(origin, eventual.sequence)
             if lost is not None and lost.revision == index and is_first():
                 self.superseded[self.operation_id(shard, origin, eventual.sequence)] = (
                     index,

@@ -1,8 +1,8 @@
 """Models the space that a copy-on-write B+tree needs, for `MemoryStore`.
 
 As in LMDB, a transaction copies every page that it changes, even to delete a row. The old pages become
-reusable only two commits later, and the file shrinks only by a compaction. Pages are always full, so the model
-has no fragmentation.
+reusable only two commits later, and the file shrinks only by a compaction. Pages are always full, so the
+model has no fragmentation.
 """
 
 from __future__ import annotations

@@ -25,6 +25,7 @@ from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.config.settings import Storage
 from kvnode.errors import KvnodeError
 from kvnode.grpc_status import to_operation_error
+from kvnode.memory_budget import MemoryBudget
 from kvnode.observability.activity import Activity
 from kvnode.observability.rpc import RpcInstrumentation
 from kvnode.observability.telemetry import Telemetry
@@ -82,7 +83,7 @@ def _ample_space(driver: Driver) -> Space:
     """Return the space accounting of an empty disk, which no test fills."""
     disk = SimulatedDisk(random.Random(0))
     detector = FailureDetector("1", VOTERS, FailureDetectionSettings(), random.Random(0))
-    return Space("1", layout_of(Storage(), 2**40), disk, MemoryStore(), driver, {}, detector)
+    return Space("1", layout_of(Storage(), 2**40), MemoryBudget(), disk, MemoryStore(), driver, {}, detector)
 
 
 class InlineWorker:
@@ -209,7 +210,9 @@ class RouterHarness:
         self.driver = make_driver(self.replicas, log, worker, loop, self._fatal, self)
         self.map = ShardMap(1, dict.fromkeys(VOTERS, "h:1"), (VOTERS,) * shards)
         space = _ample_space(self.driver)
-        proposer = Proposer("1", self.driver, self._clock, self.map, self.replicas, space, lambda: False, {})
+        proposer = Proposer(
+            "1", self.driver, self._clock, self.map, self.replicas, space, MemoryBudget(), lambda: False, {}
+        )
         self.deadlines = Deadlines(loop)
         transport: Any = self
         self.relay = Relay(transport, make_headers("1"), self.deadlines, loop, self._fetch_map)

@@ -7,8 +7,9 @@ from typing import Any
 
 from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvnode.shard.state_machine import StateMachine
+from kvnode.shard.superseded import SupersededRecord
 from kvnode.storage.memtable import Table
-from kvnode.types import Entry, Txn
+from kvnode.types import Entry, Origin, Txn
 from tests.support.memory_store import MemoryStore
 
 Command = replication_pb2.Command
@@ -52,6 +53,12 @@ class Machine:
     def sequence(self, *writes: EventualWrite, hlc: int = NOW) -> object:
         """Apply an entry that sequences eventual writes."""
         return self.do(Command(sequence=replication_pb2.SequenceCommand(writes=writes)), hlc)
+
+    def superseded(self, origin: Origin, sequence: int) -> SupersededRecord:
+        """Return the record of an eventual write that must have been superseded."""
+        record = self.core.eventual.superseded.find(origin, sequence)
+        assert record is not None
+        return record
 
     def collect(self, horizon: int, forget: int | None = None, limit: int = 1_000) -> object:
         """Collect the tombstones up to index `horizon`. Those after `forget`, if given, are archived."""

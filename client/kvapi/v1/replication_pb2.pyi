@@ -109,7 +109,7 @@ class AppendResponse(_message.Message):
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., results: _Optional[_Iterable[_Union[ShardAppendResult, _Mapping]]] = ..., timing: _Optional[_Union[AppendTiming, _Mapping]] = ...) -> None: ...
 
 class InstallSnapshotRequest(_message.Message):
-    __slots__ = ("message", "shard", "term", "last_index", "last_term", "offset", "data", "crc32c", "done")
+    __slots__ = ("message", "shard", "term", "last_index", "last_term", "offset", "data", "crc32c", "done", "others_index")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
@@ -119,6 +119,7 @@ class InstallSnapshotRequest(_message.Message):
     DATA_FIELD_NUMBER: _ClassVar[int]
     CRC32C_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
+    OTHERS_INDEX_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     shard: int
     term: int
@@ -128,7 +129,8 @@ class InstallSnapshotRequest(_message.Message):
     data: bytes
     crc32c: int
     done: bool
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., shard: _Optional[int] = ..., term: _Optional[int] = ..., last_index: _Optional[int] = ..., last_term: _Optional[int] = ..., offset: _Optional[int] = ..., data: _Optional[bytes] = ..., crc32c: _Optional[int] = ..., done: bool = ...) -> None: ...
+    others_index: int
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., shard: _Optional[int] = ..., term: _Optional[int] = ..., last_index: _Optional[int] = ..., last_term: _Optional[int] = ..., offset: _Optional[int] = ..., data: _Optional[bytes] = ..., crc32c: _Optional[int] = ..., done: bool = ..., others_index: _Optional[int] = ...) -> None: ...
 
 class InstallSnapshotResponse(_message.Message):
     __slots__ = ("message", "success")
@@ -301,20 +303,24 @@ class SequenceCommand(_message.Message):
     def __init__(self, writes: _Optional[_Iterable[_Union[EventualWrite, _Mapping]]] = ...) -> None: ...
 
 class CollectCommand(_message.Message):
-    __slots__ = ("horizon", "responses", "forget", "limit", "committed", "discard_quarantined")
+    __slots__ = ("horizon", "responses", "forget", "limit", "committed", "discard_quarantined", "sessions_bytes_max", "outcomes_bytes_max")
     HORIZON_FIELD_NUMBER: _ClassVar[int]
     RESPONSES_FIELD_NUMBER: _ClassVar[int]
     FORGET_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
     COMMITTED_FIELD_NUMBER: _ClassVar[int]
     DISCARD_QUARANTINED_FIELD_NUMBER: _ClassVar[int]
+    SESSIONS_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
+    OUTCOMES_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
     horizon: int
     responses: bool
     forget: int
     limit: int
     committed: int
     discard_quarantined: int
-    def __init__(self, horizon: _Optional[int] = ..., responses: bool = ..., forget: _Optional[int] = ..., limit: _Optional[int] = ..., committed: _Optional[int] = ..., discard_quarantined: _Optional[int] = ...) -> None: ...
+    sessions_bytes_max: int
+    outcomes_bytes_max: int
+    def __init__(self, horizon: _Optional[int] = ..., responses: bool = ..., forget: _Optional[int] = ..., limit: _Optional[int] = ..., committed: _Optional[int] = ..., discard_quarantined: _Optional[int] = ..., sessions_bytes_max: _Optional[int] = ..., outcomes_bytes_max: _Optional[int] = ...) -> None: ...
 
 class RetireCommand(_message.Message):
     __slots__ = ("node", "incarnation")
@@ -557,7 +563,7 @@ class EndedTransaction(_message.Message):
 class ClientSession(_message.Message):
     __slots__ = ("session", "forgotten", "results", "active_at", "active_index", "after", "owner")
     class Result(_message.Message):
-        __slots__ = ("sequence", "revision", "existed", "compare_failed", "message", "response", "sequence_offset", "keys_digest")
+        __slots__ = ("sequence", "revision", "existed", "compare_failed", "message", "response", "sequence_offset", "keys_digest", "response_size_bytes")
         SEQUENCE_FIELD_NUMBER: _ClassVar[int]
         REVISION_FIELD_NUMBER: _ClassVar[int]
         EXISTED_FIELD_NUMBER: _ClassVar[int]
@@ -566,6 +572,7 @@ class ClientSession(_message.Message):
         RESPONSE_FIELD_NUMBER: _ClassVar[int]
         SEQUENCE_OFFSET_FIELD_NUMBER: _ClassVar[int]
         KEYS_DIGEST_FIELD_NUMBER: _ClassVar[int]
+        RESPONSE_SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
         sequence: int
         revision: int
         existed: bool
@@ -574,7 +581,8 @@ class ClientSession(_message.Message):
         response: bytes
         sequence_offset: int
         keys_digest: int
-        def __init__(self, sequence: _Optional[int] = ..., revision: _Optional[int] = ..., existed: bool = ..., compare_failed: _Optional[int] = ..., message: _Optional[str] = ..., response: _Optional[bytes] = ..., sequence_offset: _Optional[int] = ..., keys_digest: _Optional[int] = ...) -> None: ...
+        response_size_bytes: int
+        def __init__(self, sequence: _Optional[int] = ..., revision: _Optional[int] = ..., existed: bool = ..., compare_failed: _Optional[int] = ..., message: _Optional[str] = ..., response: _Optional[bytes] = ..., sequence_offset: _Optional[int] = ..., keys_digest: _Optional[int] = ..., response_size_bytes: _Optional[int] = ...) -> None: ...
     SESSION_FIELD_NUMBER: _ClassVar[int]
     FORGOTTEN_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]

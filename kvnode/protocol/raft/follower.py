@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from kvnode.codec.messages import ShardAppend, ShardAppendResult, ShardHeartbeat
 from kvnode.protocol.raft.messages import OutgoingResponse
-from kvnode.types import Entry, Index, NodeName, Seconds
+from kvnode.types import Entry, Index, NodeName, Seconds, Term
 
 if TYPE_CHECKING:
     from kvnode.protocol.raft.core import Raft
@@ -76,6 +76,18 @@ def has_lost_entry(r: Raft, lead: ShardHeartbeat) -> bool:
     if index <= r.commit or (term, index) <= r.floor:
         return False
     return index > r.log.last_index or (term != 0 and r.log.term(index) != term)
+
+
+def is_redundant(r: Raft, snapshot_index: Index, snapshot_term: Term, others_index: Index) -> bool:
+    """Return True if a majority without this replica has every entry of its log that can be committed.
+
+    A snapshot ends at a committed entry. If this log ends before it, a majority has stored that entry without
+    this replica, and so has all committed entries before it (Log Matching, Ongaro 2014, section 3.5). Entries
+    of an earlier term that follow it here can never be committed. `others_index` is from
+    `leader.committed_without`.
+    """
+    term, index = max(r.floor, (r.log.last_term, r.log.last_index))
+    return (term, index) < (snapshot_term, snapshot_index) or index <= others_index
 
 
 def campaign_early(r: Raft, failed: NodeName, earliest: Seconds) -> None:

@@ -343,6 +343,14 @@ def on_snapshot_started(r: Raft, peer: NodeName, index: Index) -> None:
         progress.snapshot_index = index
 
 
+def committed_without(r: Raft, peer: NodeName, now: Seconds) -> Index:
+    """Return the committed index that a majority of responding voters has on disk, not counting `peer`."""
+    excluded = r.progress.get(peer)
+    since = now - r.settings.election_timeout_max
+    held = quorum_value(r, r.log.stable, lambda p: 0 if p is excluded or p.acked_at < since else p.match)
+    return min(held, r.commit)
+
+
 def snapshot_floor(r: Raft) -> Index | None:
     """Return the lowest last index of any snapshot in flight, or None if there is none."""
     return min((p.snapshot_index for p in r.progress.values() if p.snapshot_index is not None), default=None)

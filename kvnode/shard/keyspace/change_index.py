@@ -14,7 +14,6 @@ from typing import Final
 
 from librt.strings import BytesWriter, read_i64_be, write_i64_be
 
-from kvnode import limits
 from kvnode.shard.budget import WorkMeter
 
 SEGMENT_CHANGES_MAX = 4_096
@@ -238,10 +237,10 @@ class ChangeIndex:
         self._floor = self.first_revision
 
 
-def limit_memory(indexes: list[ChangeIndex]) -> None:
-    """Evict the oldest changes of a node's largest indexes until all fit into their limit together."""
+def limit_memory(indexes: list[ChangeIndex], size_bytes_max: int) -> None:
+    """Evict the oldest changes of a node's largest indexes until all fit into `size_bytes_max` together."""
     sizes = [index.size_bytes for index in indexes]
-    while sum(sizes) > limits.KEYSPACE_INDEXES_SIZE_BYTES_MAX:
+    while sum(sizes) > size_bytes_max:
         largest = sizes.index(max(sizes))
         indexes[largest].evict_oldest()
         sizes[largest] = indexes[largest].size_bytes

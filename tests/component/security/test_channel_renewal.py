@@ -32,7 +32,11 @@ def address(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     }
     node = Issued("n1", AUTHORITY)
     with ThreadPoolExecutor(2) as threads:
-        server = grpc.server(threads, [grpc.method_handlers_generic_handler("Echo", methods)])
+        # Like a node, the server must tolerate the pings that a client sends on a quiet connection.
+        options = [("grpc.http2.max_ping_strikes", 0)]
+        server = grpc.server(
+            threads, [grpc.method_handlers_generic_handler("Echo", methods)], options=options
+        )
         port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([(node.key_pem, node.pem)]))
         server.start()
         yield f"127.0.0.1:{port}"

@@ -10,15 +10,15 @@ from kvnode.api.shard_admin import ShardAdmin
 from kvnode.protocol.eventual.conflict import LATER_WRITE, Superseded
 from kvnode.shard.superseded import SupersededRecord
 from kvnode.types import Origin
+from tests.support.state_machine import Machine
 
 
 async def test_long_keys_do_not_make_the_list_too_large_for_grpc() -> None:
     me = Origin("n1", 1)
-    records = {
-        number: SupersededRecord(me, number, bytes(4096), number, Superseded(LATER_WRITE, 1), number)
-        for number in range(1, 1025)
-    }
-    machine = SimpleNamespace(eventual=SimpleNamespace(superseded=records, superseded_total=1024))
+    machine = Machine()
+    for number in range(1, 1025):
+        record = SupersededRecord(me, number, bytes(4096), number, Superseded(LATER_WRITE, 1), number)
+        machine.eventual.superseded.add(record)
     unused: Any = None
     admin = ShardAdmin(
         me=me,

@@ -103,7 +103,6 @@ def test_node_records_have_their_frozen_kinds_and_contents() -> None:
     assert recovered.incarnations == {"uid": (4, 5, 3)}
     assert wal_replay.replay([records.NodeRecord(8, b'[3, "why", 7]')]).standing == (3, "why", 7)
     assert recovered.floors == {1: (2, 9)}
-    assert wal_replay.replay([records.NodeRecord(7, b"12")]).flushed_before_segment == 12
     assert recovered.ring_records[wal_replay.NODE_EVENT_RECORD] == [b"node"]
     assert recovered.ring_records[wal_replay.LEADERSHIP_RECORD] == [b"leader"]
 

@@ -73,16 +73,13 @@ def test_file_limit_falls_back_to_the_shell_if_the_process_is_unreadable(tmp_pat
     assert "in this shell; this user cannot read the limits of process 17" in found.found
 
 
-def test_memory_needed_depends_on_memtables_shards_and_queues() -> None:
-    """With a lower replication factor, each node hosts fewer shards and needs less memory."""
-    least, most = memory_needed(make_config())
-    assert (least, most) == (352 * MIB, 480 * MIB)
-    assert memory_needed(make_config(storage__memtable_size_bytes=str(64 * MIB)))[0] == (192 + 640) * MIB
-    assert memory_needed(make_config(cluster__replication_factor="1"))[1] < most
+def test_memory_needed_follows_the_budget() -> None:
+    assert memory_needed(make_config()) == (128 * MIB, 448 * MIB)
+    assert memory_needed(make_config(node__memory_bytes="256MiB")) == (128 * MIB, 224 * MIB)
 
 
 @pytest.mark.parametrize(
-    ("available", "severity"), [(350, Severity.PROBLEM), (400, Severity.WARNING), (512, Severity.OK)]
+    ("available", "severity"), [(100, Severity.PROBLEM), (400, Severity.WARNING), (500, Severity.OK)]
 )
 def test_available_memory_determines_severity(available: int, severity: Severity) -> None:
     """Less than the minimum is a problem, and less than the worst case is a warning."""

@@ -68,6 +68,7 @@ def sender_to(peer: Peer) -> Snapshots:
         nothing,
         nothing,
         nothing,
+        nothing,
     )
 
 

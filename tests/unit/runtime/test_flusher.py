@@ -9,6 +9,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+from kvnode.memory_budget import MemoryBudget
 from kvnode.runtime.flusher import FULL_RETRY_INTERVAL, Flusher
 from kvnode.runtime.pacer import Pacer
 from kvnode.storage.disk import DiskFailed, OutOfSpace
@@ -72,6 +73,7 @@ def flusher_of(store: Any, clock: Any, node_rows: Callable[[], Any] = list) -> t
         1,
         Pacer(float, int, 1),
         space,
+        MemoryBudget(),
     )
     return Flusher(driver, {0: replica}, {0: table}, *rest), driver
 

@@ -83,7 +83,7 @@ def test_blocked_writes_to_one_key_apply_in_log_order() -> None:
     version = machine.rows.version(b"k")
     assert version is not None
     assert (version.value, version.revision, version.version) == (b"2", 5, 2)
-    assert machine.eventual.superseded[Origin("c", 1), 1].outcome == (LATER_WRITE, 5)
+    assert machine.superseded(Origin("c", 1), 1).outcome == (LATER_WRITE, 5)
 
 
 def test_later_write_of_same_origin_wins_despite_older_timestamp() -> None:
@@ -109,7 +109,7 @@ def test_write_survives_transaction_only_if_base_includes_vote(base: int, surviv
     assert machine.value() == (b"e" if survives else b"t")
     if not survives:
         # The record names the winner by its revision, which is the prepare's index.
-        assert machine.eventual.superseded[B, 1].outcome == (STRONG_WRITE, 1)
+        assert machine.superseded(B, 1).outcome == (STRONG_WRITE, 1)
 
 
 @pytest.mark.parametrize(("commit", "value"), [(True, b"t"), (False, b"e")])
@@ -119,7 +119,7 @@ def test_blocked_write_is_superseded_only_if_transaction_commits(commit: bool, v
     machine.sequence(eventual(1, base=0, hlc=NOW + 100))
     machine.decide(ONE, commit=commit)
     assert machine.value() == value
-    assert ((B, 1) in machine.eventual.superseded) is commit
+    assert (machine.eventual.superseded.find(B, 1) is not None) is commit
 
 
 def test_write_stays_blocked_until_all_shared_locks_are_released() -> None:

@@ -11,6 +11,7 @@ from kvapi.v1 import kv_pb2
 from kvnode import rules
 from kvnode.errors import CompareFailed, InvalidRequest, Overloaded, SessionExpired
 from kvnode.shard.client_sessions import IDLE, SKEW, TxnResult, WriteResult
+from kvnode.shard.row_layout import RESPONSE, after_prefix
 from kvnode.shard.transaction_table import Locked, Vote
 from tests.support.state_machine import (
     NOW,
@@ -329,3 +330,45 @@ def test_repeated_decide_records_result_once() -> None:
     assert [row for row in machine.stored_rows() if row[0][:1] == b"c"] == [
         row for row in before if row[0][:1] == b"c"
     ]
+
+
+def large_rows(machine: Machine) -> int:
+    return len(list(machine.table.scan(RESPONSE, after_prefix(RESPONSE))))
+
+
+def test_large_response_takes_no_memory_and_survives_a_restart() -> None:
+    machine = Machine()
+    machine.put(b"large", bytes(500_000))
+    pop = part(get(b"large"), delete(b"large"))
+    first = machine.transact(pop, request=request(A, 1))
+    for replica in (machine, machine.reloaded()):
+        assert replica.clients.memory_bytes < 2_000 < replica.clients.response_bytes
+        assert replica.transact(pop, request=request(A, 1)) == first
+
+
+@pytest.mark.parametrize("end", ["acknowledged", "idle", "discarded", "evicted"])
+def test_row_of_a_large_response_ends_with_its_result(end: str) -> None:
+    machine = Machine()
+    machine.put(b"large", bytes(5_000))
+    machine.transact(part(get(b"large"), put()), request=request(A, 1))
+    machine = machine.reloaded()
+    assert large_rows(machine) == 1
+    if end == "acknowledged":
+        write(machine, request(A, 2, acknowledged=1))
+    elif end == "idle":
+        write(machine, request(B, 1, started=NOW + 2 * IDLE), hlc=NOW + 2 * IDLE)
+    else:
+        machine.do(Command(collect={"responses": True} if end == "discarded" else {"sessions_bytes_max": 0}))
+    assert large_rows(machine) == 0
+
+
+def test_lack_of_memory_evicts_the_largest_user_and_repeats_no_request() -> None:
+    machine = Machine()
+    modest = request(A, 1)
+    modest.owner = 1
+    first = write(machine, modest)
+    for session in (B, C):
+        write(machine, request(session, 1))
+    machine.do(Command(collect={"sessions_bytes_max": machine.clients.memory_bytes - 1}))
+    assert write(machine, modest) == first
+    assert isinstance(write(machine, request(B, 1)), SessionExpired)

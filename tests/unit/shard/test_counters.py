@@ -139,7 +139,7 @@ def test_eventual_increments_are_never_superseded() -> None:
     assert machine.value() == b"7"
     machine.delete()
     machine.sequence(eventual_increment(4, 4, base=0))
-    assert (machine.value(), machine.eventual.superseded) == (b"4", {})
+    assert (machine.value(), machine.eventual.superseded.latest()) == (b"4", [])
 
 
 def test_late_older_eventual_put_does_not_undo_increment() -> None:
@@ -157,5 +157,5 @@ def test_failed_eventual_increment_is_recorded_as_superseded(there: bytes, by: i
     machine = Machine()
     machine.put(b"k", there)
     machine.sequence(eventual_increment(1, by))
-    (lost,) = machine.eventual.superseded.values()
+    (lost,) = machine.eventual.superseded.latest()
     assert (machine.value(), lost.outcome.reason) == (there, NOT_A_NUMBER)

@@ -29,7 +29,7 @@ def test_write_that_loses_to_a_known_write_is_not_quarantined() -> None:
     machine = quarantined(1)
     machine.put()
     machine.sequence(eventual(2, base=0))
-    assert (machine.eventual.superseded_total, numbers(machine)) == (2, [1])
+    assert (machine.eventual.superseded.total, numbers(machine)) == (2, [1])
 
 
 def test_listing_continues_after_any_number() -> None:

@@ -129,13 +129,13 @@ def test_eventual_write_superseded_by_strong_write_is_recorded() -> None:
     machine.put()
     machine.sequence(eventual(1, base=0, hlc=NOW + 5))
     assert machine.value() == b"v"
-    record = machine.eventual.superseded[B, 1]
+    record = machine.superseded(B, 1)
     assert (record.revision, record.outcome, record.key) == (
         2,
         (kv_pb2.SUPERSEDED_REASON_STRONG_WRITE, 1),
         b"k",
     )
-    assert (machine.eventual.superseded_total, machine.eventual.sequenced[B]) == (1, 1)
+    assert (machine.eventual.superseded.total, machine.eventual.sequenced[B]) == (1, 1)
 
 
 def test_eventual_writes_of_two_origins_converge_in_any_order() -> None:
@@ -176,7 +176,7 @@ def test_eventual_deletion_leaves_a_tombstone() -> None:
     machine.put()
     machine.sequence(eventual(1, value=None, base=1, hlc=NOW + 9))
     machine.sequence(eventual(1, node="c", base=1, hlc=NOW + 8))
-    assert (machine.value(), machine.rows.tombstones, machine.eventual.superseded_total) == (None, 1, 1)
+    assert (machine.value(), machine.rows.tombstones, machine.eventual.superseded.total) == (None, 1, 1)
 
 
 # ---- garbage collection ----------------------------------------------------------------------------------
@@ -190,7 +190,7 @@ def test_forgotten_tombstone_still_keeps_its_key_deleted() -> None:
     machine.collect(2)
     assert (machine.rows.version(b"k"), machine.rows.tombstones, machine.rows.gc_threshold) == (None, 0, 2)
     machine.sequence(eventual(1, base=1))
-    assert (machine.value(), machine.eventual.superseded[B, 1].outcome) == (
+    assert (machine.value(), machine.superseded(B, 1).outcome) == (
         None,
         (kv_pb2.SUPERSEDED_REASON_HORIZON, 0),
     )
@@ -237,10 +237,10 @@ def test_full_superseded_ring_evicts_oldest(monkeypatch: pytest.MonkeyPatch) -> 
     machine.put()
     for sequence in range(1, 6):
         machine.sequence(eventual(sequence, base=0))
-    assert [sequence for _, sequence in machine.eventual.superseded] == [3, 4, 5]
+    assert [record.sequence for record in machine.eventual.superseded.latest()] == [5, 4, 3]
     other = machine.reloaded()
-    assert list(other.eventual.superseded.values()) == list(machine.eventual.superseded.values())
-    assert other.eventual.superseded_total == 5
+    assert other.eventual.superseded.latest() == machine.eventual.superseded.latest()
+    assert other.eventual.superseded.total == 5
 
 
 def test_full_recent_eventual_ring_evicts_oldest(monkeypatch: pytest.MonkeyPatch) -> None:

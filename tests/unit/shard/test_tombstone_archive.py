@@ -27,7 +27,7 @@ def test_archived_tombstone_supersedes_only_writes_of_its_own_key(prefix: bytes)
     assert list(machine.rows.scan(b"", None)) == []
     machine.sequence(eventual(1, prefix + b"a", base=0), eventual(2, prefix + b"b", base=0))
     assert (machine.value(prefix + b"a"), machine.value(prefix + b"b")) == (None, b"e")
-    assert machine.eventual.superseded[Origin("b", 1), 1].outcome == (STRONG_WRITE, 1)
+    assert machine.superseded(Origin("b", 1), 1).outcome == (STRONG_WRITE, 1)
 
 
 def test_row_of_a_long_key_has_a_bounded_size() -> None:

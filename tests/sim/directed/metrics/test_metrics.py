@@ -284,7 +284,7 @@ async def test_flushes_and_superseded_writes_are_counted(nodes: InMemoryCluster)
     nodes.cut_off = set()
     await nodes.until(
         lambda: all(
-            member.replicas[shard].machine.eventual.superseded_total == 1 for member in nodes.nodes.values()
+            member.replicas[shard].machine.eventual.superseded.total == 1 for member in nodes.nodes.values()
         )
     )
     assert await node.storage.flusher.flush()

@@ -7,14 +7,12 @@ import os
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 
 from kvclient import AsyncClient
 from kvnode.runtime.compaction import MARGIN_BYTES_MIN, Compaction
 from kvnode.storage.store import LmdbStore
-from kvnode.storage.store_copy import CopyFailed
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.space.test_full_store import MIB, SMALL, fill, limit
 from tests.support.sparse_store import make_sparse
@@ -98,27 +96,3 @@ async def test_compaction_is_abandoned_when_the_disk_fills_up(
         compaction.compact()
         await cluster.until(lambda: not compaction.status.running)
         assert not compaction.status.error
-
-
-@on_simulated_cluster(nodes=1)
-async def test_return_to_the_quota_survives_a_restart_and_is_retried_with_backoff(
-    cluster: SimulatedCluster, kv: AsyncClient
-) -> None:
-    sim = cluster.nodes["n1"]
-    sim.kill("the test")
-    await asyncio.sleep(2)
-    disk_usage = sim.disk.usage
-    usage = sim.store.usage
-    with (
-        patch.object(sim.disk, "usage", lambda: disk_usage()._replace(quota_bytes=64 * MIB)),
-        patch.object(sim.store, "usage", lambda: usage()._replace(file_bytes=file_bytes)),
-        patch.object(sim.store, "begin_compaction", side_effect=CopyFailed("no room")) as begin,
-    ):
-        file_bytes = 80 * MIB
-        sim.start()
-        await cluster.until(lambda: begin.call_count == 4)
-        await asyncio.sleep(7)
-        assert begin.call_count == 4
-        file_bytes = MIB
-        await asyncio.sleep(3)
-        assert begin.call_count == 4

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvnode import limits, rules
+from kvnode import rules
 from kvnode.shard.keyspace import change_index, evaluate
 from kvnode.shard.keyspace.change_index import limit_memory
 from tests.support.keyspaces import ALL, KeyspaceMachine, delete_op, put_op, range_op, request_of, response_of
@@ -132,10 +132,10 @@ def test_index_follows_compaction_and_the_memory_limit(
     index = pods.keyspace.index
     small = KeyspaceMachine()
     small.set(b"a")
-    monkeypatch.setattr(limits, "KEYSPACE_INDEXES_SIZE_BYTES_MAX", index.size_bytes // 2)
-    limit_memory([small.keyspace.index, index])
+    size_bytes_max = index.size_bytes // 2
+    limit_memory([small.keyspace.index, index], size_bytes_max)
     list_pods(pods, 3)
-    assert 0 < small.keyspace.index.size_bytes < index.size_bytes <= limits.KEYSPACE_INDEXES_SIZE_BYTES_MAX
+    assert 0 < small.keyspace.index.size_bytes < index.size_bytes <= size_bytes_max
     index.discard_before(pods.revision + 1)
     assert index.size_bytes == 0
 
@@ -158,7 +158,7 @@ def test_reads_are_exact_among_writes_restarts_and_evictions(
 ) -> None:
     rng = random.Random(seed)
     monkeypatch.setattr(change_index, "SEGMENT_CHANGES_MAX", rng.choice((1, 4, 50)))
-    monkeypatch.setattr(limits, "KEYSPACE_INDEXES_SIZE_BYTES_MAX", rng.choice((0, 2_000, 1 << 20)))
+    size_bytes_max = rng.choice((0, 2_000, 1 << 20))
     monkeypatch.setattr(rules, "KEYSPACE_SLICE_COST", rng.choice((1, 5)))
     keys = [b"%02d" % number for number in range(30)]
     m = KeyspaceMachine()
@@ -173,7 +173,7 @@ def test_reads_are_exact_among_writes_restarts_and_evictions(
         if rng.random() < 0.2:
             m.collect(m.applied)
         if rng.random() < 0.2:
-            limit_memory([m.keyspace.index])
+            limit_memory([m.keyspace.index], size_bytes_max)
 
     for _ in range(25):
         disturb()
