@@ -16,6 +16,8 @@ from itertools import islice
 from typing import Final
 
 from kvnode import rules
+from kvnode.codec.messages import WriteOrder
+from kvnode.protocol.eventual.conflict import note_replaced
 from kvnode.shard.budget import Budget, WorkMeter
 from kvnode.shard.placement import Table
 from kvnode.shard.row_layout import ARCHIVE_COUNTERS, ARCHIVE_INDEX, ARCHIVED
@@ -120,6 +122,13 @@ class TombstoneArchive:
     def add(self, key: bytes, tombstone: Version, forget: Index) -> None:
         """Archive a collected tombstone, or forget it if its index is at most `forget`."""
         if tombstone.effective_index > max(forget, self.forgotten):
+            earlier = self.get(key)
+            if earlier is not None and len(earlier.order):
+                # Strong writes do not read the archive, so only the earlier tombstone knows what it replaced.
+                order = WriteOrder.decode(tombstone.order)
+                deleted = WriteOrder.decode(earlier.order)
+                note_replaced(order, deleted.replaced, deleted.replaced_at)
+                tombstone.order = order.encode()
             self.put(key, tombstone)
         else:
             self.forgotten = max(self.forgotten, tombstone.effective_index)

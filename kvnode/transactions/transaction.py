@@ -55,7 +55,7 @@ class Transaction(Operation[bytes]):
         # If a read of several shards was forwarded, the entry node has already tried it without locks.
         self._is_lock_free = self._parts.reads_only and (len(self._parts.parts) == 1 or not context.hops)
         self._own_writes: list[tuple[Shard, list[AwaitedWrite]]] = []
-        if request.seen or (self.is_write and len(request.session)):
+        if request.seen or (len(request.session) and (self.is_write or request.compare)):
             self._use_seen()
 
     def _use_seen(self) -> None:

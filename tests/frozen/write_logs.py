@@ -168,6 +168,10 @@ def write_order(log: Recorder) -> None:
     log.do("after pending increments", put={"key": b"n", "value": b"0"}, after=_vector(g=1))
     for number in (1, 2):
         log.sequence("of an increment after a reset", eventual(number, b"n", node="g", base=0, increment=1))
+    for after in (_vector(h=1), []):
+        log.do("of a counter", delete={"key": b"n"}, after=after)
+        log.do("into the archive", collect={"horizon": log.machine.applied})
+    log.sequence("of an increment before two deletions", eventual(1, b"n", node="h", base=0, increment=1))
     full = _vector(**{f"m{number}": 1 for number in range(rules.SEEN_NODES_MAX)})
     log.sequence("with a full vector", eventual(4, b"v", after=full))
     log.prepare(1, put(b"k"))

@@ -193,7 +193,7 @@ class Executor:
                     self.request_ids.end(call)
 
     def _begin(self, calls: Sequence[Call]) -> None:
-        """Give each strong write its request id, and tell writes what this client has seen."""
+        """Give each strong write its request id, and tell writes and comparisons what this client has seen."""
         for call in calls:
             if call.executes_once:
                 self.request_ids.begin(call)
@@ -203,6 +203,8 @@ class Executor:
                 elif call.method in (PUT, DELETE, POP, INCREMENT):
                     keys = (call.request.key,) if call.strong else ()
                     self._seen.fill(call.request.seen, self._router.shard_for(call) or 0, keys)
+            elif call.method is TXN_READ_ONLY and self._seen.has_pending and call.request.compare:
+                self._seen.fill_pending(call.request)
 
     def _start_attempt(self, calls: Sequence[Call], attempt: int, now: float, is_batch: bool) -> None:
         """Set the node and the deadline of each call's attempt, and probe the failed nodes that are due."""

@@ -9,7 +9,7 @@ from kvnode.protocol.eventual.conflict import STRONG_WRITE
 from kvnode.shard.row_layout import ARCHIVE_INDEX, ARCHIVED
 from kvnode.shard.tombstone_archive import archived_key
 from kvnode.types import Origin
-from tests.support.state_machine import NOW, Machine, eventual
+from tests.support.state_machine import NOW, Command, Machine, eventual
 
 
 def archived(*keys: bytes) -> Machine:
@@ -68,3 +68,16 @@ def test_row_that_awaits_removal_does_not_hide_a_later_forgotten_deletion() -> N
     machine.collect(3, limit=0)
     machine.sequence(eventual(1, base=2))
     assert (machine.rows.archive.count, machine.value()) == (1, None)
+
+
+@pytest.mark.parametrize("is_created_again", [False, True])
+def test_second_deletion_keeps_the_increments_that_the_first_has_replaced(is_created_again: bool) -> None:
+    machine = Machine()
+    machine.do(Command(delete={"key": b"k"}, after=[{"node": "b", "incarnation": 1, "sequence": 1}]))
+    machine.collect(machine.applied, forget=0)
+    if is_created_again:
+        machine.put(value=b"1")
+    machine.delete()
+    machine.collect(machine.applied, forget=0)
+    machine.sequence(eventual(1, base=0, increment=5))
+    assert machine.value() is None

@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from kvapi.v1 import kv_pb2
-from kvclient import AsyncClient, Delete, Increment, KvError, Put, SessionInvalid, Unavailable
+from kvclient import AsyncClient, AsyncOptimisticTransaction, AsyncSession, Delete, Increment, KvError, Put, SessionInvalid, Unavailable
 from kvnode import limits
 from kvnode.config.settings import Eventual
 from kvnode.shard.rows import Rows
@@ -588,3 +588,25 @@ async def test_session_whose_write_was_lost_with_a_removed_member_is_invalid(
     for sim in cluster.live():
         with through(cluster, kv, sim.name), pytest.raises(SessionInvalid, match=f"{name} had not"):
             await session.get("price", timeout=0.5)
+
+
+@pytest.mark.parametrize("has_session", [False, True])
+@on_simulated_cluster(shards=2)
+async def test_transaction_that_writes_nothing_does_not_miss_a_stranded_write(
+    cluster: SimulatedCluster, kv: AsyncClient, has_session: bool
+) -> None:
+    """The stale read is what keeps the transaction from writing, so its comparison must wait too."""
+
+    async def check_out(transaction: AsyncOptimisticTransaction) -> None:
+        if cart := await transaction.get("cart"):
+            transaction.put("order", cart.value)
+
+    cluster.cut_off("n3")
+    writer = kv.session() if has_session else kv
+    with through(cluster, kv, "n3"):
+        await writer.put("cart", "book", consistency="eventual")
+    async with await cluster.client("other") as other:
+        reader = other.session(writer.token) if isinstance(writer, AsyncSession) else kv
+        cluster.loop.call_later(2, cluster.network.heal)
+        await reader.run_in_transaction(check_out, timeout=20)
+        assert await healed(cluster, other) == {"cart": "book", "order": "book"}
