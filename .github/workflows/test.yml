@@ -87,7 +87,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # The history decides which groups run completely, and has the previous protos.
+          fetch-depth: 0 # The history decides which group has its turn, and has the previous protos.
       - uses: mamba-org/setup-micromamba@v2
       - run: git config --global --add safe.directory "$PWD"
       - run: .ci/run ${{ github.ref_type == 'tag' && '--all' || '' }}

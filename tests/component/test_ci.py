@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import subprocess
 from fnmatch import fnmatch
 from pathlib import Path
@@ -13,11 +14,14 @@ import pytest
 from tests.support import harness
 from tests.support.source_files import ROOT
 from tools.ci.__main__ import GROUPS, omissions
-from tools.ci.group import Group, changed_files, for_commit, with_needs
+from tools.ci.group import Group, changed_files, for_turn, turns_of, with_needs
 from tools.ci.results import Results
 from tools.ci.runner import Runner
 
-OPTIONAL = [Group(name, "lane", "complete", smoke="smoke", own_files=[f"{name}/*"]) for name in "abc"]
+OPTIONAL = [
+    Group("a", "lane", "all of a", smoke="smoke"),
+    Group("b", "lane", "all of b", smoke="smoke", parts=["b1", "b2"], keeps_lane=True),
+]
 
 
 def report(cases: str) -> str:
@@ -75,38 +79,39 @@ async def test_interrupted_group_cleans_up_and_counts_as_failed(tmp_path: Path) 
 
 
 @pytest.mark.parametrize(
-    ("changed", "turn", "complete"),
-    [([], 3, "a"), ([], 4, "b"), (["other"], 5, "c"), (["c/deep/file"], 0, "ca"), (None, 0, "abc")],
+    ("turn", "commands"), [(3, ["all of a", "smoke"]), (4, ["smoke", "b1"]), (5, ["smoke", "b2"])]
 )
-def test_optional_group_runs_completely_after_a_change_or_in_its_turn(
-    changed: list[str] | None, turn: int, complete: str
-) -> None:
-    required, later = for_commit(OPTIONAL, changed, turn)
-    chosen = required + later
-    assert "".join(group.name for group in chosen if group.command == "complete") == complete
+def test_group_or_its_part_replaces_the_smoke_test_in_its_turn(turn: int, commands: list[str]) -> None:
+    assert [group.command for group in for_turn(OPTIONAL, turn)] == commands
 
 
-@pytest.mark.parametrize(("until_s", "extended"), [(0, []), (600, ["true"])])
-async def test_complete_group_needs_time_and_a_passed_smoke_test(
-    tmp_path: Path, until_s: float, extended: list[str]
-) -> None:
-    groups = [
-        Group(name, "lane", f"touch {name}.ran", smoke=name, own_files=["*"]) for name in ("true", "false")
-    ]
-    required, complete = for_commit(groups, ["pins"], 0)
-    assert required[0].scope == "smoke test, although pins has changed"
-    runner = Runner(tmp_path, Results(tmp_path))
-    await runner.run(required)
-    await runner.extend(complete, until_s)
-    assert [name for name in ("true", "false") if (tmp_path / f"{name}.ran").exists()] == extended
-    assert list(runner.extended) == extended
+async def test_group_in_its_turn_does_not_wait_for_its_lane(tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "pipe")
+    groups = [Group("r", "lane", "cat pipe"), Group("w", "lane", "echo > pipe", smoke="false")]
+    assert (await summary_of(tmp_path, *for_turn(groups, 0))).endswith("2 passed, 0 failed, 0 skipped")
+    assert [group.lane for group in for_turn(OPTIONAL, 1)] == ["lane", "lane"]
 
 
-def test_summary_names_the_groups_that_ran_only_their_smoke_tests() -> None:
-    optional = [group.name for group in GROUPS if group.smoke]
-    note = omissions(for_commit(GROUPS, [], 0)[0])[0]
-    assert f": {', '.join(optional)}." in note
-    assert optional[0] in omissions(with_needs(GROUPS, ["style"]))[0]
+def test_every_turn_comes_even_if_each_push_has_several_commits() -> None:
+    count = len(turns_of(GROUPS))
+    for commits in range(1, count):
+        reached = {push * commits % count for push in range(count)}
+        assert len(reached) == count, "divide a long group so that the number of turns is prime"
+
+
+@pytest.mark.parametrize("group", [group for group in GROUPS if group.parts], ids=lambda group: group.name)
+def test_parts_of_a_group_cover_all_its_files(group: Group) -> None:
+    files = {file.name for file in (ROOT / group.command.split()[-1]).rglob("test_*.py")}
+    assert set(re.findall(r"test_\w+\.py", " ".join(group.parts))) == files
+
+
+def test_summary_names_the_incomplete_groups_and_the_command_for_the_changed_ones() -> None:
+    first, *others = [group.name for group in GROUPS if group.smoke]
+    notes = omissions(for_turn(GROUPS, 0), [f"tests/{first}/file", "mkdocs.yml"])
+    assert f": {', '.join(others)}." in notes[0]
+    assert 'ONLY="site"' in notes[1]
+    assert f'ONLY="{" ".join(others)}"' in omissions(for_turn(GROUPS, 0), None)[1]
+    assert first in omissions(with_needs(GROUPS, ["style"]), [])[0]
 
 
 def test_changes_include_all_recent_commits_and_the_working_tree(tmp_path: Path) -> None:

@@ -10,24 +10,19 @@ import sys
 from collections.abc import Sequence
 
 from tools.ci.catalog import FAST, NEVER_RUN, REMAINING
-from tools.ci.group import Group, changed_files, for_commit, turn_of, with_needs
+from tools.ci.group import Group, changed_files, for_turn, is_affected, turn_of, with_needs
 from tools.ci.results import Results
 from tools.ci.runner import Runner
 from tools.wheels import BUILD, ROOT
 
 GROUPS = (*FAST, *REMAINING)
-EXTEND_UNTIL_S = 45 * 60
-"""No complete optional group begins after this time. The longest takes 25 minutes, and CI allows 90."""
 
 
 def main() -> int:
     """Run the groups that the command line selects, and return the exit code."""
     options = _parse_arguments()
-    complete: list[Group] = []
     if options.remaining == "commit":
-        selected, complete = for_commit(
-            REMAINING, changed_files(ROOT, os.environ.get("CI_BASE")), turn_of(ROOT)
-        )
+        selected = for_turn(REMAINING, turn_of(ROOT))
     elif options.remaining == "all":
         selected = list(REMAINING)
     else:
@@ -35,27 +30,32 @@ def main() -> int:
     results = Results(BUILD / "test-results")
     # This variable would pass the arguments of the calling make to every make that a group starts.
     os.environ.pop("MAKEFLAGS", None)
-    runner = Runner(ROOT, results)
-    asyncio.run(_run_until_interrupted(runner, selected, complete))
-    selected = [runner.extended.get(group.name, group) for group in selected]
+    asyncio.run(_run_until_interrupted(Runner(ROOT, results), selected))
     reported = [*FAST, *selected] if options.remaining else selected
     failed = [group for group in reported if results.outcomes(group)["failed"]]
     for group in failed:
         if output := results.log_tail(group):
             print(f"\n---- The end of {results.log_path(group).relative_to(ROOT)}\n{output}")
     location = f"The logs and the JUnit XML files are in {results.directory.relative_to(ROOT)}."
-    print(f"\n{results.summary(reported, [*omissions(reported), location])}")
+    changed = changed_files(ROOT, os.environ.get("CI_BASE")) if options.remaining == "commit" else []
+    print(f"\n{results.summary(reported, [*omissions(reported, changed), location])}")
     return 1 if failed else 0
 
 
-def omissions(reported: Sequence[Group]) -> list[str]:
-    """Return the sentences that name what a run has left out."""
+def omissions(reported: Sequence[Group], changed: Sequence[str] | None) -> list[str]:
+    """Return the sentences that name what a run has left out. `changed` is None if it is unknown."""
     names = {group.name for group in reported}
     if absent := [group.name for group in GROUPS if group.name not in names]:
         return [f"Not run: {', '.join(absent)}. `make test-all` runs them."]
-    if reduced := [group.name for group in reported if group.command == group.smoke]:
-        return [f"Not run beyond a smoke test: {', '.join(reduced)}. `make test-all` runs them.", NEVER_RUN]
-    return [NEVER_RUN]
+    notes = []
+    reduced = [group for group in reported if group.command in (group.smoke, *group.parts)]
+    if reduced:
+        listed = ", ".join(group.name for group in reduced)
+        notes.append(f"Not run completely: {listed}. `make test-all` runs them.")
+    if affected := " ".join(group.name for group in reduced if is_affected(group, changed)):
+        reason = "Git cannot list the changes" if changed is None else "Some of their own files have changed"
+        notes.append(f'{reason}, so run `make test ONLY="{affected}"`.')
+    return [*notes, NEVER_RUN]
 
 
 def _parse_arguments() -> argparse.Namespace:
@@ -74,12 +74,8 @@ def _parse_arguments() -> argparse.Namespace:
     return options
 
 
-async def _run_until_interrupted(runner: Runner, groups: Sequence[Group], complete: Sequence[Group]) -> None:
-    async def run() -> None:
-        await runner.run(groups)
-        await runner.extend(complete, EXTEND_UNTIL_S)
-
-    task = asyncio.create_task(run())
+async def _run_until_interrupted(runner: Runner, groups: Sequence[Group]) -> None:
+    task = asyncio.create_task(runner.run(groups))
     for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         if signum == signal.SIGINT or signal.getsignal(signum) != signal.SIG_IGN:  # This honors nohup.
             asyncio.get_running_loop().add_signal_handler(signum, task.cancel)

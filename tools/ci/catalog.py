@@ -44,11 +44,24 @@ def _all_of(*commands: str) -> str:
     return "".join(f"{command} || status=$?; " for command in commands) + "exit ${status-0}"
 
 
-def _deployment(name: str, *own_files: str, needs: Sequence[str] = ("wheel",)) -> Group:
+def _parts(command: str, directory: str, count: int, smoke: str) -> list[str]:
+    """Divide a pytest command by the files of tests/DIRECTORY. `smoke` selects what every part also runs."""
+    files = sorted(file.name for file in (ROOT / "tests" / directory).rglob("test_*.py"))
+    return [f"{command} -k '{' or '.join([smoke, *files[first::count]])}'" for first in range(count)]
+
+
+def _deployment(name: str, *own_files: str, needs: Sequence[str] = ("wheel",), parts: int = 0) -> Group:
     """Return the optional group of the directory tests/NAME."""
     command = f"{WHEEL_PYTEST} tests/{name}"
     return Group(
-        name, DEPLOYMENT, command, needs, WHEEL, f"{command} -m smoke", (f"tests/{name}/*", *own_files)
+        name,
+        DEPLOYMENT,
+        command,
+        needs,
+        WHEEL,
+        smoke=f"{command} -m smoke",
+        own_files=(f"tests/{name}/*", *own_files),
+        parts=_parts(command, name, parts, "smoke"),
     )
 
 
@@ -77,10 +90,19 @@ FAST = (
 )
 """The groups of `make test`. They need no compiler, and no programs but those in .venv."""
 
-GRPCIO_SMOKE = (
-    "tests/integration/test_"
-    "{bad_input,changing_credentials,forking_servers,serve,shutdown,size_limits,watch}.py"
-)
+GRPCIO = f"{WHEEL_PYTEST} {BY_FILE} 3 -m 'not any_transport' tests/integration"
+GRPCIO_SMOKE = [
+    f"test_{name}.py"
+    for name in (
+        "bad_input",
+        "changing_credentials",
+        "forking_servers",
+        "serve",
+        "shutdown",
+        "size_limits",
+        "watch",
+    )
+]
 LOWEST_SMOKE = (
     "tests/integration/test_serve.py"
     " tests/integration/test_trace_commands.py::test_stages_account_for_duration_of_all_operations"
@@ -142,10 +164,13 @@ REMAINING = (
     Group(
         "grpcio",
         CLUSTERS,
-        f"{WHEEL_PYTEST} {BY_FILE} 3 -m 'not any_transport' tests/integration",
+        GRPCIO,
         ("wheel",),
         WHEEL | {"KVNODE_TRANSPORT": "grpcio"},
-        smoke=f"{WHEEL_PYTEST} {BY_FILE} 3 {GRPCIO_SMOKE}",
+        smoke=f"{WHEEL_PYTEST} {BY_FILE} 3 tests/integration/{{{','.join(GRPCIO_SMOKE)}}}",
+        parts=_parts(GRPCIO, "integration", 2, " or ".join(GRPCIO_SMOKE)),
+        # Beside `integration`, six clusters would share two cores and miss their timeouts.
+        keeps_lane=True,
         own_files=(
             "constraints.txt:grpcio*",
             "constraints.txt:protobuf",
@@ -192,7 +217,7 @@ REMAINING = (
         COMPUTING,
         f"{IN_BACKGROUND} python -m tests.sim.mutants --turn {turn_of(ROOT)}",
         variables=SOURCES,
-        scope="15 mutants, of which 4 may survive; the log names them",
+        scope="15 mutants, in their turn",
     ),
     Group(
         "frameworks",
@@ -266,6 +291,7 @@ REMAINING = (
             for name in ("check_wheel", "compiled", "deb", "dist", "release_notes", "wheels")
         ),
         needs=("wheel", "extras"),
+        parts=2,
     ),
 )
 """The groups that `.ci/run` runs after `make test`."""

@@ -1,4 +1,4 @@
-"""Defines a group of tests, and decides which optional groups a commit runs completely."""
+"""Defines a group of tests, and decides which optional group a commit runs completely."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ RECENT_S = 4 * 3600
 """Without a base commit, the commits this long before the last one count as changes too, because a push may
 hold several.
 """
+TURN_LANE = "turn"
 
 
 @dataclass(frozen=True)
@@ -25,7 +26,9 @@ class Group:
         needs: The names of earlier groups that must pass first.
         variables: Additional environment variables.
         smoke: The shorter command that most commits run instead. A group that has one is optional.
-        own_files: Patterns of the paths whose change makes an optional group run completely.
+        own_files: Patterns of the paths after whose change the summary asks for the complete group.
+        parts: The commands that divide a group that is too long for one turn. Each includes the smoke test.
+        keeps_lane: True if the group must not run beside the others of its lane, even in its turn.
         scope: What the summary says about the choice between `command` and `smoke`.
     """
 
@@ -36,33 +39,39 @@ class Group:
     variables: Mapping[str, str] = field(default_factory=dict)
     smoke: str = ""
     own_files: Sequence[str] = ()
+    parts: Sequence[str] = ()
+    keeps_lane: bool = False
     scope: str = ""
 
 
-def for_commit(
-    groups: Sequence[Group], changed: Sequence[str] | None, turn: int
-) -> tuple[list[Group], list[Group]]:
-    """Return the groups that a commit must run, and those that it runs afterwards while there is time.
+def turns_of(groups: Sequence[Group]) -> list[Group]:
+    """Return what each turn runs in place of a smoke test: an optional group, or one of its parts.
 
-    The first list has the smoke test of each optional group. The second has the complete groups whose own
-    files have changed, in the order of their turns, and then the one that has its turn. If `changed` is None,
-    the changes are unknown and all groups must run completely.
+    It gets a lane of its own, so it starts as soon as the groups that it needs have passed.
     """
-    if changed is None:
-        scope = "complete, because git cannot list the changes"
-        return [replace(group, scope=scope) if group.smoke else group for group in groups], []
-    optional = [group for group in groups if group.smoke]
-    first = turn % len(optional)
-    reduced = {}
-    complete = []
-    for group in optional[first + 1 :] + optional[: first + 1]:
-        own = [path for path in changed if any(fnmatch(path, pattern) for pattern in group.own_files)]
-        reason = f"{own[0]} has changed" if own else "it has its turn" if group is optional[first] else ""
-        scope = f"smoke test, although {reason}" if reason else "smoke test"
-        reduced[group.name] = replace(group, command=group.smoke, scope=scope)
-        if reason:
-            complete.append(replace(group, scope=f"complete, because {reason}"))
-    return [reduced.get(group.name, group) for group in groups], complete
+    turns = []
+    for group in groups:
+        if group.smoke:
+            lane = group.lane if group.keeps_lane else TURN_LANE
+            for number, command in enumerate(group.parts or [group.command], 1):
+                extent = f"part {number} of {len(group.parts)}" if group.parts else "complete"
+                turns.append(replace(group, lane=lane, command=command, scope=f"{extent}, in its turn"))
+    return turns
+
+
+def for_turn(groups: Sequence[Group], turn: int) -> list[Group]:
+    """Return the groups of a run. Each optional group is reduced to its smoke test unless it has its turn."""
+    turns = turns_of(groups)
+    chosen = turns[turn % len(turns)]
+    reduced = [
+        replace(group, command=group.smoke, scope="smoke test") if group.smoke else group for group in groups
+    ]
+    return [chosen if group.name == chosen.name else group for group in reduced]
+
+
+def is_affected(group: Group, changed: Sequence[str] | None) -> bool:
+    """Return True if one of the group's own files has changed, or if the changes are unknown."""
+    return changed is None or any(fnmatch(path, pattern) for path in changed for pattern in group.own_files)
 
 
 def with_needs(groups: Sequence[Group], names: Sequence[str]) -> list[Group]:

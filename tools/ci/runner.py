@@ -34,7 +34,6 @@ class Runner:
         self._lanes: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._tasks: dict[str, asyncio.Task[bool]] = {}
         self._running: list[Group] = []
-        self.extended: dict[str, Group] = {}
 
     async def run(self, groups: Sequence[Group]) -> None:
         """Run the groups and record their results. Cancellation interrupts the running commands."""
@@ -44,17 +43,6 @@ class Runner:
                 self._tasks[group.name] = tasks.create_task(self._run_group(group))
             while (await asyncio.wait(self._tasks.values(), timeout=PROGRESS_INTERVAL_S))[1]:
                 self._print(f"running: {', '.join(map(self._progress, self._running))}")
-
-    async def extend(self, groups: Sequence[Group], until_s: float) -> None:
-        """Run complete groups after their smoke tests, one at a time, and record them in `extended`.
-
-        None begins later than `until_s` seconds into the run. None begins after its smoke test has failed,
-        because its results would replace the failure.
-        """
-        for group in groups:
-            if time.monotonic() - self._began < until_s and self._tasks[group.name].result():
-                self.extended[group.name] = group
-                await self.run([group])
 
     async def _run_group(self, group: Group) -> bool:
         async with self._lanes[group.lane]:
