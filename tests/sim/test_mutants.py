@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.sim.faults import SCENARIOS
-from tests.sim.mutants import directed, turn, verdict
+from tests.sim.mutants import directed, search, turn, verdict
 from tests.sim.mutants import seeds as mutants_seeds
 from tests.sim.mutants.catalog import MUTANTS, find
 from tests.sim.mutants.mutant import ROOT, Change, ImportHook, Mutant, path_of
@@ -217,22 +217,29 @@ def test_consecutive_turns_cover_every_mutant() -> None:
     assert {mutant for n in range(turn.TURNS) for mutant in turn.mutants_of(1000 + n)} == set(MUTANTS)
 
 
-@pytest.mark.parametrize(
-    ("survivors", "killing_seed", "passes", "last_seed"),
-    [
-        (turn.SURVIVORS_MAX, "1", True, 1),
-        (0, "3", True, 3),
-        (turn.SURVIVORS_MAX + 1, "1", False, turn.SEEDS_MAX),
-    ],
-)
-def test_turn_tries_further_seeds_only_while_too_many_mutants_survive(
-    survivors: int, killing_seed: str, passes: bool, last_seed: int
-) -> None:
+def test_turn_tries_further_seeds_until_one_kills() -> None:
     tried: list[str] = []
-    mutants = [Mutant(f"strong-{n}" if n < survivors else f"weak-{n}", "", ("calm",), ()) for n in range(15)]
-    assert turn.passes(mutants, 1, _workers_that_kill_at(killing_seed, tried)) is passes
-    assert tried.count("1") == len(mutants)
-    assert tried[-1] == str(last_seed)
+    assert turn.passes([Mutant("weak", "", ("calm",), ())], 1, _workers_that_kill_at("3", tried))
+    assert tried == ["1", "2", "3"]
+
+
+def test_one_survivor_fails_the_turn_and_needs_a_directed_test(capsys: pytest.CaptureFixture[str]) -> None:
+    tried: list[str] = []
+    mutants = [Mutant(name, "", ("calm",), ()) for name in ("strong", "weak-1", "weak-2")]
+    assert not turn.passes(mutants, 1, _workers_that_kill_at("1", tried))
+    assert len(tried) == turn.SEEDS_MAX + 2
+    assert "python -m tests.sim.mutants.search strong" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_search_saves_the_first_test_that_kills(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    name = "vote-twice-in-a-term"
+    killing = directed.load()[name]
+    harmless = directed.load()["old-term-committed"]
+    monkeypatch.setattr(directed, "FILE", tmp_path / "directed.txt")
+    directed.FILE.write_text(f"# A comment.\n{name} {harmless}\n")
+    assert search.main([name, "--in", harmless, killing]) == 0
+    assert directed.FILE.read_text() == f"# A comment.\n{name} {killing}\n"
 
 
 def test_turn_fails_if_the_worker_of_a_mutant_always_dies() -> None:

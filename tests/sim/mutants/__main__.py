@@ -46,7 +46,12 @@ def main() -> int:
     parser.add_argument(
         "--progress", type=Path, metavar="FILE", help="save the progress here, and resume from it"
     )
-    parser.add_argument("--turn", type=int, metavar="N", help="run only CI's turn N, and change no file")
+    parser.add_argument(
+        "--turn",
+        type=int,
+        metavar="N",
+        help="run the turn of CI for a history of N commits, and change no file",
+    )
     arguments = parser.parse_args()
     if arguments.turn is not None:
         return not turn.passes(turn.mutants_of(arguments.turn), arguments.jobs)

@@ -1,7 +1,7 @@
 """Runs directed tests with a mutant. Unlike a seed, such a test does not depend on the random schedule.
 
 `python -m tests.sim.mutants.directed NAME TEST...` exits with status 0 if one of the tests kills the mutant.
-It stops at the first failure, so passing a directory finds a test for `tests/seeds/directed.txt`.
+It stops at the first failure, and prints the id of that test in its last line.
 """
 
 from __future__ import annotations
@@ -24,10 +24,22 @@ def load() -> dict[str, str]:
     return dict(line.split(maxsplit=1) for line in lines if line and not line.startswith("#"))
 
 
+def save(name: str, test: str) -> None:
+    """Make `test` the directed test of the named mutant."""
+    comments = [line for line in FILE.read_text().splitlines() if line.startswith("#")]
+    entries = [" ".join(entry) for entry in sorted((load() | {name: test}).items())]
+    FILE.write_text("\n".join([*comments, *entries, ""]))
+
+
+def run(name: str, test: str) -> subprocess.CompletedProcess[str]:
+    """Run a test, file or directory with the mutant in a new process."""
+    command = [sys.executable, "-m", __name__, name, test]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+
+
 def kills(name: str, test: str) -> bool:
     """Run the test with the mutant in a new process, print the result, and return True for a kill."""
-    command = [sys.executable, "-m", __name__, name, test]
-    process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    process = run(name, test)
     if process.returncode == 0:
         print(f"{name} killed by {test}", flush=True)
         return True
@@ -39,12 +51,12 @@ def kills(name: str, test: str) -> bool:
 class _Verdict:
     """A pytest plugin that records whether the body of a test failed, other than by a programming error."""
 
-    is_killed = False
+    killed_by = ""
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         """Record the result of one phase of a test."""
         if report.when == "call" and report.failed and not PROGRAMMING_ERROR.search(report.longreprtext):
-            self.is_killed = True
+            self.killed_by = report.nodeid
 
 
 def main(name: str, *tests: str) -> int:
@@ -53,7 +65,8 @@ def main(name: str, *tests: str) -> int:
     verdict = _Verdict()
     # If a build has left kvnode.egg-info, pytest would rewrite the product's modules and bypass the hook.
     pytest.main(["-qx", "--tb=short", "--assert=plain", "-p", "no:cacheprovider", *tests], plugins=[verdict])
-    return 0 if verdict.is_killed and hook.loaded else 1
+    print(verdict.killed_by)
+    return 0 if verdict.killed_by and hook.loaded else 1
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Runs the few mutants whose turn it is in CI, and tolerates saved seeds that no longer kill."""
+"""Runs the few mutants whose turn it is in CI. Each of them must be killed."""
 
 from __future__ import annotations
 
@@ -13,9 +13,8 @@ from .runner import MutantRunner, Workers
 
 MUTANTS_PER_TURN = 15
 TURNS = math.ceil(len(MUTANTS) / MUTANTS_PER_TURN)
-SURVIVORS_MAX = 4
-SEEDS_MAX = 12
-"""If one mutant in 20 survives this many seeds by chance, fewer than one turn in 1,000 fails by chance."""
+SEEDS_MAX = 25
+"""The saved seed and 24 others. Only a mutant that its saved seed no longer kills costs more than one."""
 
 
 def mutants_of(turn: int) -> list[Mutant]:
@@ -24,7 +23,7 @@ def mutants_of(turn: int) -> list[Mutant]:
 
 
 def passes(mutants: Sequence[Mutant], jobs: int, workers: Workers | None = None) -> bool:
-    """Return True if every directed test kills its mutant, and seeds kill enough of the other mutants."""
+    """Return True if every directed test kills its mutant, and seeds kill all other mutants."""
     tests = directed.load()
     kills = [directed.kills(mutant.name, tests[mutant.name]) for mutant in mutants if mutant.name in tests]
     others = [mutant for mutant in mutants if mutant.name not in tests]
@@ -32,19 +31,17 @@ def passes(mutants: Sequence[Mutant], jobs: int, workers: Workers | None = None)
     runner = MutantRunner(
         others, seeds.load(), seeds=SEEDS_MAX, first=1, checks_unchanged=False, workers=workers
     )
-
-    def has_enough_kills() -> bool:
-        # Each note describes an invalid run. A drifted seed does not explain a mutant that never runs.
-        return (
-            all(run.tried > len(run.notes) for run in runner.runs) and len(runner.survivors) <= SURVIVORS_MAX
-        )
-
-    asyncio.run(runner.run(jobs, until=has_enough_kills))
-    for run in runner.survivors:
+    asyncio.run(runner.run(jobs))
+    for run in runner.runs:
         name = run.mutant.name
-        advice = f"save a new one with `python -m tests.sim.mutants --only {name}`"
-        print(f"{name} survived {run.tried} seeds; {advice}", *run.notes[:3], sep="\n  ")
-    if not has_enough_kills():
-        print(f"FAILED: more than {SURVIVORS_MAX} mutants survived, or one had no valid run; see above")
+        if run.killed_by is None:
+            print(
+                f"FAILED: {name} survived {run.tried} seeds. Name a test that kills it in "
+                f"tests/seeds/directed.txt; `python -m tests.sim.mutants.search {name}` looks for one.",
+                *run.notes[:3],
+                sep="\n  ",
+            )
+        elif run.tried > 1:
+            print(f"{name} needed {run.tried} seeds; `make mutants ONLY={name}` saves the one that kills it")
     print(f"{sum(kills) + len(others) - len(runner.survivors)} of {len(mutants)} mutants killed")
-    return all(kills) and has_enough_kills()
+    return all(kills) and not runner.survivors

@@ -93,6 +93,7 @@ async def test_failed_forward_has_unknown_outcome_unless_the_connection_was_refu
     harness.answer = PeerUnreachable("gone", refused=refused)
     with pytest.raises(error):
         await harness.serve(put(), context(harness))
+    assert refused or len(harness.forwarded) == 1, "a write that may have arrived must not be sent again"
 
 
 async def test_write_without_a_leader_fails_with_no_leader(harness: RouterHarness) -> None:

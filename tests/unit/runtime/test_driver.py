@@ -197,6 +197,16 @@ async def test_response_without_a_write_waits_for_earlier_writes(harness: Harnes
     assert answer.result() == "yes"
 
 
+async def test_response_waits_for_the_write_in_flight_although_nothing_is_queued(harness: Harness) -> None:
+    """A repeated vote must not leave while the first one is being synced."""
+    answer = harness.future()
+    await harness.turn(ready(1))
+    await harness.turn(ready(answers=(OutgoingResponse(answer, "yes"),)))
+    assert not answer.done()
+    await harness.written()
+    assert answer.result() == "yes"
+
+
 async def test_response_is_sent_immediately_if_no_write_is_pending(harness: Harness) -> None:
     answer = harness.future()
     await harness.turn(ready(answers=(OutgoingResponse(answer, "no"),)))

@@ -7,6 +7,7 @@ import pytest
 from kvapi.v1 import election_pb2
 from kvnode.codec.messages import ShardHeartbeat
 from kvnode.protocol.raft.role import Role
+from kvnode.types import HardState
 from tests.unit.protocol.raft.raft_driver import DrivenRaft, new_leader
 
 
@@ -146,6 +147,13 @@ def test_voter_grants_one_vote_per_term() -> None:
     assert not raft.ask_vote("c", 2).granted
     assert raft.ask_vote("b", 2).granted
     assert raft.ask_vote("c", 3).granted
+
+
+def test_vote_in_a_known_term_is_persisted() -> None:
+    raft = DrivenRaft(term=2)
+    raft.write()
+    assert raft.ask_vote("b", 2).granted
+    assert raft.hard_state_due() == HardState(2, "b", 0)
 
 
 def test_persisted_vote_holds_after_a_restart() -> None:
