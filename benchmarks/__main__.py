@@ -32,6 +32,7 @@ BENCHMARKS = {
     "round-trips": "the round trips between nodes that each operation waits for",
     "sdk": "the Python SDK compared with a grpcio stub for etcd",
     "security": "the cost of mutual TLS and of handshake storms",
+    "shard-files": "one LMDB file for a node compared with one for each shard",
     "start": "the start time and disk use of a kvtesting node",
     "storage": "random writes on a large store and on a cloud volume, and catch-up, compared with etcd",
     "throughput": "throughput and latency through the async SDK",
