@@ -126,13 +126,16 @@ class SimulatedCluster(DefaultWorld):
 
 
 @contextmanager
-def simulated_cluster(nodes: int = 3, shards: int = 1) -> Iterator[SimulatedCluster]:
+def simulated_cluster(
+    nodes: int = 3, shards: int = 1, work_unit_s: float = 0.0
+) -> Iterator[SimulatedCluster]:
     """Provide a started cluster. Run coroutines with `cluster.loop.run_until_complete`."""
     loop = SimulatedLoop("stand")
     loop.until = 3_600.0
     cluster = SimulatedCluster(
         loop, Trace(lambda: loop.now), nodes=nodes, shards=shards, replication_factor=min(3, nodes)
     )
+    cluster.work_unit_s = work_unit_s
     log_to(cluster)
     cluster.checker.txn_invariants.values_are_unique = False
     with simulated_sdk(cluster), checker_disabled() if IS_COMPILED else nullcontext():
@@ -148,9 +151,15 @@ def simulated_cluster(nodes: int = 3, shards: int = 1) -> Iterator[SimulatedClus
 
 
 def on_simulated_cluster(
-    nodes: int = 3, shards: int = 1, log_size_bytes: int = SimulatedCluster.log_size_bytes
+    nodes: int = 3,
+    shards: int = 1,
+    log_size_bytes: int = SimulatedCluster.log_size_bytes,
+    work_unit_s: float = 0.0,
 ) -> Callable[[Callable[..., Awaitable[None]]], Callable[..., None]]:
-    """Turn a coroutine function into a test. Its first two parameters receive a cluster and a client."""
+    """Turn a coroutine function into a test. Its first two parameters receive a cluster and a client.
+
+    Each unit of a node's metered work takes `work_unit_s` seconds of virtual time.
+    """
 
     def decorate(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
         @functools.wraps(test)
@@ -161,7 +170,7 @@ def on_simulated_cluster(
 
             with (
                 patch.object(SimulatedCluster, "log_size_bytes", log_size_bytes),
-                simulated_cluster(nodes, shards) as cluster,
+                simulated_cluster(nodes, shards, work_unit_s) as cluster,
             ):
                 cluster.loop.run_until_complete(main())
 

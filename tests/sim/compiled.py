@@ -68,6 +68,7 @@ SIMULATOR = (
     "tests/sim/lock_age.py",
     "tests/sim/named_crash_points.py",
     "tests/sim/network.py",
+    "tests/sim/processor.py",
     "tests/sim/quorums.py",
     "tests/sim/raft_invariants.py",
     "tests/sim/relay_streams.py",

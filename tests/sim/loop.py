@@ -11,6 +11,7 @@ Invariants:
   callbacks.
 - Virtual time advances only when nothing is ready, and then exactly to the next timer. Timers with the same
   deadline fire in creation order. Ready callbacks run in FIFO order unless `fuzz` is set.
+- A group with a `Processor` runs no callback while the work of its last iteration lasts. Other groups do.
 - After `Group.kill`, no further callback of the group runs, not even a `finally` block. A kill is a crash and
   not a cancellation.
 """

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -44,6 +45,7 @@ from .durable import DurableNode
 from .forwarded_calls import CheckedReceiver
 from .loop import Group, SimulatedWorker
 from .named_crash_points import PowerCut
+from .processor import Processor
 from .rights import watch_call
 from .wall_clock import WallClock
 from .wire import SimulatedServer
@@ -106,6 +108,8 @@ class SimNode:
         self.dates_around_jumps: list[int] = []
         """The wall-clock times before and after each change to or from a wrong date."""
         self.monotonic_rate, self.monotonic_offset_s = world.monotonic_clock(name)
+        self.processor = Processor(0.0)
+        """The processor of the current process."""
         self.all_durable: list[DurableNode] = []
         """The durability model of every disk that the machine has had."""
         self.new_disk()
@@ -191,6 +195,9 @@ class SimNode:
     def _wall_s(self) -> float:
         return self.wall_ms() / 1000
 
+    def _stage_clock(self) -> float:
+        return self.monotonic_offset_s + self.monotonic_rate * self.processor.time(self.world.loop.now)
+
     # ---- Process lifecycle ----
 
     def start(self) -> None:
@@ -226,6 +233,11 @@ class SimNode:
             on_fatal=self._on_fatal,
             on_removed=self._on_removed,
         )
+        self.processor = Processor(world.work_unit_s)
+        if world.work_unit_s:
+            assert self.group is not None
+            self.group.processor = self.processor
+            environment = replace(environment, stage_clock=self._stage_clock)
         is_initial_member = world.is_bootstrapped and self.name in world.initial_members and self.disks == 1
         first_map = bootstrap_map(world.config, world.initial_members) if is_initial_member else None
         if first_map is not None and world.first_rules is not None:
@@ -268,6 +280,7 @@ class SimNode:
             self.starting = False
         self.node = node
         self.has_joined = True
+        self.processor.attach(node.core.replica_set.meter)
         world.checker.watch(self, node)
         node.start()
         self.server = SimulatedServer(world.network, self.watch_request, partial(watch_call, self))
@@ -368,10 +381,12 @@ class SimNode:
         loop = self.world.loop
         deadline = loop.time() + timeout
         life = self.life
+        busy_s_before = self.processor.busy_s
         try:
             response = await serve(self.node.kv, request, timeout)
         finally:
             if self.life == life:
+                deadline += self.processor.busy_s - busy_s_before  # A busy node's timers fire late.
                 self.world.checker.bounds.check_response_time(self, loop.time(), deadline, timeout, request)
         check(response)
         return response

@@ -25,7 +25,7 @@ from .faults import SCENARIOS
 from .history import Violation
 from .minimise import minimise
 from .named_crash_points import CRASH_POINTS, table
-from .simulation import Result, simulate
+from .simulation import BUSY, Result, simulate
 from .trace import window
 
 ROOT = Path(__file__).parents[2]
@@ -258,8 +258,12 @@ def main() -> int:
     if arguments.seed is not None:
         return _replay(arguments)
     fresh = secrets.token_hex(3)
+    prefixes = (fresh, BUSY + fresh)
     numbers = itertools.count(0 if arguments.first is None else arguments.first)
-    names = (str(number) if arguments.first is not None else f"{fresh}.{number}" for number in numbers)
+    names = (
+        str(number) if arguments.first is not None else secrets.choice(prefixes) + f".{number}"
+        for number in numbers
+    )
     until = time.perf_counter() + (arguments.minutes * 60 if arguments.minutes else 1e9)
     scenarios = list(SCENARIOS) if arguments.scenario == "all" else [arguments.scenario]
     is_timed = arguments.minutes or arguments.cpu_minutes

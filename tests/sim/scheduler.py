@@ -17,6 +17,7 @@ from heapq import heapify, heappop, heappush
 from typing import Any, Final, TypeVar
 
 from .futures import SimulatedFuture, SimulatedTask
+from .processor import Processor
 
 _T = TypeVar("_T")
 
@@ -83,6 +84,10 @@ class Group:
         self.killed = False
         self.resumed_at = -math.inf
         """The time of the last resume, by its own clock."""
+        self.processor: Processor | None = None
+        """Charges time for the group's work. Without it, work takes no time."""
+        self.backlog: list[Handle] | None = None
+        """The callbacks that wait for the busy processor, or None if it is free."""
         self._scheduler = scheduler
         self._context = contextvars.copy_context()
         self._context.run(_group.set, self)
@@ -155,6 +160,10 @@ class Scheduler:
         self._timers_cancelled = 0
         self._task_number = 0
         self._future_number = 0
+        self._working: list[Group] = []
+        """The groups with a processor that have run a callback in this iteration."""
+        self._freed: list[Group] = []
+        """The groups whose processors become free in the next iteration."""
 
     def time(self) -> float:
         """Return the monotonic time of the current group, or the true time outside all groups."""
@@ -300,10 +309,14 @@ class Scheduler:
                 self._timers_cancelled -= 1
         return False
 
-    def _run_iteration(self) -> None:
-        """Run each ready callback once. Callbacks that they schedule wait for the next iteration."""
+    def _take_batch(self) -> list[Handle]:
+        """Remove and return the callbacks of the next iteration: backlogs, ready callbacks and due timers."""
         batch = self.ready
         self.ready = []
+        while self._freed:
+            freed = self._freed.pop()
+            batch = (freed.backlog or []) + batch
+            freed.backlog = None
         timers = self.timers
         while timers:
             handle: Handle = timers[0][2]
@@ -311,6 +324,11 @@ class Scheduler:
                 break
             heappop(timers)
             batch.append(handle)
+        return batch
+
+    def _run_iteration(self) -> None:
+        """Run each ready callback once. Callbacks that they schedule wait for the next iteration."""
+        batch = self._take_batch()
         count = len(batch)
         if count > 1:
             if self._fuzz is not None:
@@ -322,9 +340,15 @@ class Scheduler:
             if handle.callback is None:
                 continue
             group = handle.context.get(_group)
-            if group is not None and (group.killed or group.paused):
-                group._defer(handle)
-                continue
+            if group is not None:
+                if group.backlog is not None:
+                    group.backlog.append(handle)
+                    continue
+                if group.killed or group.paused:
+                    group._defer(handle)
+                    continue
+                if group.processor is not None and group not in self._working:
+                    self._working.append(group)
             try:
                 # Unpacking is slow, and the steps of tasks have at most one argument.
                 args = handle.args
@@ -342,3 +366,17 @@ class Scheduler:
                     {"message": "Exception in callback", "exception": error, "handle": handle}
                 )
         self.steps += count
+        while self._working:
+            self._charge(self._working.pop())
+
+    def _charge(self, group: Group) -> None:
+        """Hold back a group's callbacks for as long as the work of its last iteration takes."""
+        processor = group.processor
+        if processor is not None and processor.charge(self.now):
+            group.backlog = []
+            self.add_timer(processor.busy_until, Handle(self._on_work_done, (group,), Context()))
+
+    def _on_work_done(self, group: Group) -> None:
+        # The backlog leads the next iteration, so that no newer callback of the group overtakes it.
+        self._freed.append(group)
+        self.add_empty_step()

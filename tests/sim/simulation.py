@@ -73,6 +73,9 @@ from .workloads.write_order import WriteOrder
 from .world import World, log_to
 
 STEPS_MAX = 6_000_000
+BUSY = "busy-"
+"""The prefix of the seeds in which work takes time."""
+WORK_UNITS_S = (2e-6, 20e-6)
 SEED_PREFIXES = {"bootstrap": "founding", "corruption": "damage", "upgrade": "levels"}
 """A scenario's name is part of its random seed. Renamed scenarios keep their former names for that purpose,
 so that the seeds in `tests/seeds/` still produce the same runs.
@@ -185,6 +188,11 @@ def migration_of(scenario: str, seed: int | str) -> str:
     if scenario == "keyspace-restore":
         return "restore"
     return scenario if scenario in MIGRATIONS else ""
+
+
+def work_unit_s_of(scenario: str, seed: str) -> float:
+    """Return the time that a unit of metered work takes in a run. It is 0 unless the seed is a busy one."""
+    return random.Random(f"{scenario}/{seed}/work").choice(WORK_UNITS_S) if seed.startswith(BUSY) else 0.0
 
 
 class Background(Protocol):
@@ -708,6 +716,7 @@ def _run_cluster(
                 "", f"a new cluster replaces the lost one, whose trace has the hash {result.trace_hash}"
             )
         simulation = phases(loop, trace)
+        simulation.world.work_unit_s = work_unit_s_of(result.scenario, result.seed)
         started_runs.append((simulation, trace))
         try:
             # SDK clients still run while the loop shuts down.

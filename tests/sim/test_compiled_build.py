@@ -17,7 +17,7 @@ import pytest
 from tests.sim.compiled import HOOKED, build, environment, with_hooks
 from tests.support.source_files import ROOT
 
-RUNS = (("transactions", "42"), ("watches", "1"), ("keyspaces", "1"))
+RUNS = (("transactions", "42"), ("watches", "1"), ("keyspaces", "1"), ("lost-acks", "busy-1"))
 
 needs_build = pytest.mark.skipif(
     os.environ.get("KVNODE_SIM_COMPILED") != "1", reason="set KVNODE_SIM_COMPILED=1 to compile the simulator"

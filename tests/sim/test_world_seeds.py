@@ -135,7 +135,8 @@ def test_scenario_passes_every_check_and_produces_its_events(scenario: str, firs
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("scenario", "seed", "has_sdk"), [("crashes", "3", False), ("transactions", "42", True)]
+    ("scenario", "seed", "has_sdk"),
+    [("crashes", "3", False), ("transactions", "42", True), ("lost-acks", "busy-1", True)],
 )
 def test_world_same_seed_gives_same_trace_under_another_hash_seed(
     scenario: str, seed: str, has_sdk: bool

@@ -81,6 +81,8 @@ class World:
         """The prefix of the keys whose histories are checked, which must not exist at the start."""
         self.think_time_factor = 1.0
         """Multiplies the pauses of the clients, so that a run with many workloads stays affordable."""
+        self.work_unit_s = 0.0
+        """The time that a unit of metered work takes in the processes that start from now on."""
         self.first_rules: AccessRules | None = None
         """The access rules with which the cluster is bootstrapped."""
         self.sdk_token = ""
