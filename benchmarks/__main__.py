@@ -26,6 +26,7 @@ BENCHMARKS = {
     "generator": "the CPU time of the load generator of kvctl bench",
     "idle": "the CPU time and memory of idle nodes",
     "leases": "key expiry, leases and locks",
+    "memory": "the peak memory of nodes with an enforced limit, under heavy valid loads",
     "observability": "the cost of tracing",
     "pauses": "the delays that restarts, membership changes and flushes cause",
     "reconnect": "the recovery of many TLS clients from a restart of all nodes",

@@ -57,6 +57,16 @@ invariant(
 LEASE_BYTES: Final = 500
 PENDING_WRITE_BYTES: Final = 900
 """The memory of a lease, and of a pending eventual write without its key and value, with their indexes."""
+OPERATION_BYTES: Final = 4 * 1024
+"""The memory of an operation that is running or parked, without its keys and values."""
+_RENEWED_LEASE_BYTES: Final = 64
+_CONNECTION_BYTES: Final = 16 * 1024
+_GRPCIO_CALL_BYTES: Final = 96 * 1024
+_WATCH_BYTES: Final = 4 * 1024
+_WATCH_REPLY_BYTES: Final = 256
+_LARGEST_BYTES: Final = limits.KEYSPACE_REQUEST_SIZE_BYTES_MAX
+"""The largest request, which also bounds a value."""
+MEMORY_ADVICE: Final = "raise node.memory_bytes and the node's memory limit"
 
 
 def fair_share(sizes: list[int], total_max: int) -> int:
@@ -143,3 +153,129 @@ class MemoryBudget:
         return min(limits.KEYSPACE_INDEXES_SIZE_BYTES_MAX, _KEYSPACE_INDEXES * self._share_bytes)
 
     # ---- calls ---------------------------------------------------------------------------------------------
+
+    # A request or a response passes through several of these limits, so they overlap and do not add up.
+
+    @property
+    def requests_bytes(self) -> int:
+        """The large requests that are admitted. A node holds each one twice, or more while it forwards it."""
+        return _REQUESTS * self._share_bytes // 2
+
+    @property
+    def request_credit_bytes(self) -> int:
+        """The flow-control credit for large requests, until their calls end. Further requests wait."""
+        return _REQUESTS * self._share_bytes // 6
+
+    @property
+    def arriving_requests_bytes(self) -> int:
+        """The parts of requests that clients may send without asking for credit."""
+        return _REQUESTS * self._share_bytes // 3
+
+    @property
+    def queued_requests_bytes(self) -> int:
+        """The large batches and transactions that wait for their turn, if `api.large_requests` allows it."""
+        return _REQUESTS * self._share_bytes // 4
+
+    @property
+    def parked_bytes(self) -> int:
+        """The memory of parked requests. The largest request can always park."""
+        return min(limits.PARKED_SIZE_BYTES_MAX, max(_REQUESTS * self._share_bytes // 4, _LARGEST_BYTES))
+
+    @property
+    def parked_max(self) -> int:
+        """The number of parked operations."""
+        return min(limits.PARKED_MAX, _REQUESTS * self._share_bytes // 2 // OPERATION_BYTES)
+
+    @property
+    def relay_backlog_bytes(self) -> int:
+        """The forwarded calls that one peer has not read. It has room for all admitted requests."""
+        return min(limits.RELAY_BACKLOG_SIZE_BYTES_MAX, self.requests_bytes + _LARGEST_BYTES)
+
+    @property
+    def renewals_per_caller_max(self) -> int:
+        """The lease ids in the renewals of one caller. The largest renewal always fits."""
+        largest = 2 * limits.RENEW_LEASES_MAX + limits.SHARDS_MAX * limits.RENEW_CALL_WEIGHT
+        return min(limits.RENEWALS_PER_CALLER_MAX, max(self._share_bytes // _RENEWED_LEASE_BYTES, largest))
+
+    @property
+    def connections_max(self) -> int:
+        """The connections of one port, if its server allows as many."""
+        return _REQUESTS * self._share_bytes // _CONNECTION_BYTES
+
+    @property
+    def grpcio_calls_max(self) -> int:
+        """The open calls of a grpcio server."""
+        return min(limits.GRPCIO_CALLS_MAX, _REQUESTS * self._share_bytes // _GRPCIO_CALL_BYTES)
+
+    @property
+    def grpcio_reads_max(self) -> int:
+        """The requests that a grpcio server receives at a time. It does not tell their sizes in advance."""
+        return self.requests_bytes // limits.VALUE_SIZE_BYTES_MAX
+
+    @property
+    def transport_bytes(self) -> int:
+        """Everything that kvwire buffers on all ports, above which it closes connections."""
+        size_bytes = (_REQUESTS + _RESPONSES // 2) * self._share_bytes
+        return max(size_bytes, 2 * limits.PEER_MESSAGE_SIZE_BYTES_MAX)
+
+    @property
+    def responses_bytes(self) -> int:
+        """The large responses above which only connections that hold little get room for more."""
+        return min(limits.RESPONSES_SIZE_BYTES_MAX, _RESPONSES * self._share_bytes // 6)
+
+    @property
+    def responses_with_reserves_bytes(self) -> int:
+        """The large responses above which no read gets room."""
+        return _RESPONSES * self._share_bytes * 3 // 8
+
+    @property
+    def relayed_responses_bytes(self) -> int:
+        """The results that one peer has not read, above which its large reads fail."""
+        return _RESPONSES * self._share_bytes // 4
+
+    @property
+    def keyspace_response_bytes(self) -> int:
+        """One response to a read of a keyspace. It is in memory twice at the end of the read."""
+        size_bytes = max(_RESPONSES * self._share_bytes * 5 // 8, 2 * _LARGEST_BYTES)
+        return min(limits.KEYSPACE_RESPONSES_SIZE_BYTES_MAX, size_bytes)
+
+    @property
+    def keyspace_reads_bytes(self) -> int:
+        """The unfinished responses of keyspaces beside the largest, above which reads wait for room."""
+        return _RESPONSES * self._share_bytes // 8
+
+    @property
+    def gateway_bytes(self) -> int:
+        """The requests and responses of one JSON gateway, if its server allows as much."""
+        return max(_RESPONSES * self._share_bytes, 4 * _LARGEST_BYTES)
+
+    @property
+    def watches_max(self) -> int:
+        """The number of watches, counting each once per shard."""
+        return min(limits.WATCHES_MAX, _WATCHES * self._share_bytes // _WATCH_BYTES)
+
+    @property
+    def watch_requests_bytes(self) -> int:
+        """The requests of the open watches."""
+        return min(limits.WATCH_REQUESTS_SIZE_BYTES_MAX, _WATCHES * self._share_bytes // 6)
+
+    @property
+    def watch_responses_bytes(self) -> int:
+        """The counterpart of `responses_bytes` for watch streams."""
+        return min(limits.RESPONSES_SIZE_BYTES_MAX, _WATCHES * self._share_bytes // 6)
+
+    @property
+    def watch_responses_with_reserves_bytes(self) -> int:
+        """The counterpart of `responses_with_reserves_bytes` for watch streams."""
+        return _WATCHES * self._share_bytes // 2
+
+    @property
+    def watch_replies_max(self) -> int:
+        """The number of replies that are queued on watch streams."""
+        return min(limits.WATCH_REPLIES_MAX, _WATCHES * self._share_bytes // 6 // _WATCH_REPLY_BYTES)
+
+    @property
+    def remote_watch_batches_max(self) -> int:
+        """The number of small batches of events that watches have fetched from other nodes."""
+        batches = _WATCHES * self._share_bytes // 6 // limits.RESPONSE_SIZE_BYTES_FREE
+        return min(limits.REMOTE_WATCH_BATCHES_MAX, batches)

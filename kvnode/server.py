@@ -213,6 +213,7 @@ def build_etcd_backend(node: Node, authenticator: Authenticator, keyspace: str, 
         shards=_shard_admin(node),
         authenticator=authenticator,
         passwords=node.serving.passwords,
+        memory=node.core.memory,
     )
 
 
@@ -279,7 +280,11 @@ class Server:
         self.listener = listener
         self._peer = peer
         self.etcd_ports = [
-            Port(build_etcd_backend(node, authenticator, name, node.config.etcd_address(name)), listen)
+            Port(
+                build_etcd_backend(node, authenticator, name, node.config.etcd_address(name)),
+                listen,
+                listener.wire_limits,
+            )
             for name, listen in node.config.etcd.listen.items()
         ]
         self.health = HealthService()

@@ -388,7 +388,7 @@ def build_peers(
         validator=validator,
         transport=transport,
         deadlines=deadlines,
-        relay=Relay(transport, headers, deadlines, env.loop, fetch_map),
+        relay=Relay(transport, headers, deadlines, env.loop, fetch_map, core.memory),
         liveness=liveness,
         status_publisher=StatusPublisher(driver, core.detector, liveness.gossip, storage.status),
         heartbeats=heartbeats,
@@ -588,16 +588,18 @@ def build_serving(
         core.tracer.on_delivered,
         storage.prefetcher,
         services.work_queue,
+        core.memory,
     )
     lessor = Lessor(driver, replicas, proposer, storage.space, env.monotonic or env.loop.time)
     leases = LeaseRouter(services, lessor, storage.space, config.clock.drift_max)
-    admission = AdmissionController(me, waiting_per_user_max)
+    admission = AdmissionController(me, waiting_per_user_max, core.memory)
     lease_handlers = LeaseHandlers(leases, core.shard_map, proposer, admission)
     keyspaces = KeyspaceOperations(
         services,
         Handlers(router, lease_handlers, watches, storage.space, services.work_queue),
         now,
         env.secrets,
+        core.memory,
     )
     pacer = _pacer(core, BACKUP_SHARE)
     participant = BackupParticipant(

@@ -6,7 +6,7 @@ to an overloaded node would time out. The limit is at least `IN_FLIGHT_LIMIT_MIN
 complete during an election, and that is no reason to reject others.
 
 A *parked* request waits for a session, a lock, a reservation or acknowledgements. It uses no CPU, so it has
-separate limits.
+separate limits. Large requests are also limited by their memory.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import kvwire
 from kvnode import limits
 from kvnode.errors import Overloaded
 from kvnode.grpc_status import DETAILS_KEY, to_status
+from kvnode.memory_budget import MEMORY_ADVICE, MemoryBudget
 from kvnode.runtime.request_context import LongWait
 from kvnode.runtime.response_memory import Claim, ResponseMemory
 from kvnode.types import NodeName, Seconds
@@ -39,7 +40,8 @@ class AdmissionController:
     A `user` argument is a user's name, or an empty string for a peer or an anonymous client.
     """
 
-    def __init__(self, me: NodeName, waiting_per_user_max: Callable[[], int]) -> None:
+    def __init__(self, me: NodeName, waiting_per_user_max: Callable[[], int], memory: MemoryBudget) -> None:
+        self.memory = memory
         self.in_flight = 0
         """The number of admitted requests that have not finished."""
         self.parked = 0
@@ -51,6 +53,9 @@ class AdmissionController:
         """The number of parked operations. A batch or a range can have many."""
         self._waiting_by_user: dict[str, int] = {}
         self.parked_bytes = limits.SharedLimit("bytes are held by waiting requests", node=me)
+        self._large_bytes = 0
+        """The memory of the admitted requests that exceed `limits.PARKED_SIZE_BYTES_FREE`."""
+        self._large_bytes_by_user: dict[str, int] = {}
         self._renewals_by_caller: dict[str, int] = {}
         self._limit = IN_FLIGHT_LIMIT_MIN
         self._done = 0
@@ -76,11 +81,25 @@ class AdmissionController:
         if user:
             _add(self._by_user, user, -1)
 
+    def has_memory_for(self, user: str) -> bool:
+        """Return True if a large request may be admitted. Its size does not matter, so that none starves.
+
+        Above the limit, users who hold little may together use half as much again (invariant 21).
+        """
+        limit = self.memory.requests_bytes
+        is_modest = bool(user) and self._large_bytes_by_user.get(user, 0) < limit // 16
+        return self._large_bytes < limit + (limit // 2 if is_modest else 0)
+
+    def count_large(self, user: str, size_bytes: int) -> None:
+        """Count the memory of a large request. A negative size releases it."""
+        self._large_bytes += size_bytes
+        _add(self._large_bytes_by_user, user, size_bytes)
+
     def begin_wait(self, user: str) -> None:
         """Count a parked operation. Raise `Overloaded` if the node or the user has too many."""
         limits.admit(
             self._waiting + 1,
-            limits.PARKED_MAX,
+            self.memory.parked_max,
             "operations are waiting for sessions or locks",
             node=self._me,
         )
@@ -103,7 +122,7 @@ class AdmissionController:
 
     def begin_renewal(self, caller: str, weight: int) -> None:
         """Count a lease renewal of a user or connection. Raise `Overloaded` if it has too many."""
-        if self._renewals_by_caller.get(caller, 0) + weight > limits.RENEWALS_PER_CALLER_MAX:
+        if self._renewals_by_caller.get(caller, 0) + weight > self.memory.renewals_per_caller_max:
             raise Overloaded(
                 f"{caller} has too many renewals in flight on {self._me}; try again, "
                 "and renew several leases per call",
@@ -159,9 +178,15 @@ class Admitted(LongWait):
         self._request_size_bytes = size_bytes
         self._size_bytes = size_bytes
         self._counted_bytes = 0
+        self._large_bytes = 0
         self._waits = 0
         self._has_ended = False
         admission.begin(user)
+
+    def count_as_large(self, size_bytes: int) -> None:
+        """Count the request's memory until `end`."""
+        self._large_bytes = size_bytes
+        self._admission.count_large(self._user, size_bytes)
 
     def park(self) -> None:
         """Count an operation as parked. Raise `Overloaded` if the node or the user has too many."""
@@ -195,7 +220,7 @@ class Admitted(LongWait):
 
     def is_room_scarce(self) -> bool:
         """Return True if unread responses take more than half of their limit."""
-        return self._responses is not None and 2 * self._responses.total > limits.RESPONSES_SIZE_BYTES_MAX
+        return self._responses is not None and 2 * self._responses.total > self._responses.limit_bytes
 
     def grow_response(self, size_bytes: int) -> bool:
         """Count the size of the unfinished response. Return False if the node has no room for it."""
@@ -215,7 +240,7 @@ class Admitted(LongWait):
         """Charge the parked request's size to the shared limit. Raise `Overloaded` if it does not fit."""
         more = size_bytes - limits.PARKED_SIZE_BYTES_FREE - self._counted_bytes
         if more > 0:
-            self._admission.parked_bytes.acquire(self._user, limits.PARKED_SIZE_BYTES_MAX, more)
+            self._admission.parked_bytes.acquire(self._user, self._admission.memory.parked_bytes, more)
             self._counted_bytes += more
 
     def end(self) -> None:
@@ -225,7 +250,17 @@ class Admitted(LongWait):
             self.claim.release()
         if self._waits:
             self._admission.parked -= 1
+        if self._large_bytes:
+            self._admission.count_large(self._user, -self._large_bytes)
         self._admission.end(self._user)
+
+
+def no_memory_for_request() -> Overloaded:
+    """Return the error for a large request that does not fit into the memory budget."""
+    return Overloaded(
+        "the node has no memory for another large request; "
+        f"send fewer at once and try again, or {MEMORY_ADVICE}"
+    )
 
 
 def _add(counts: dict[str, int], key: str, change: int) -> None:

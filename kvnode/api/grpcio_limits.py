@@ -5,6 +5,9 @@ A call keeps its memory until its client has read the response, and the server c
 
 A rejection needs no flow-control window, but it too stays in memory if the client does not read its socket.
 The node closes such a connection when too many rejections are unsent.
+
+With a small memory budget, the server also receives only a few requests at a time. Flow control stops the
+others after their first 64 KiB.
 """
 
 from __future__ import annotations
@@ -17,24 +20,66 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address
-from typing import Any
+from typing import Any, Final
 from urllib.parse import unquote
 
 import grpc
 
 from kvnode import limits
 from kvnode.api.auth.policy import DENY_ALL, POLICIES
+from kvnode.api.methods import CLIENT_PATHS
 from kvnode.api.validation.malformed import shape_of
 from kvnode.errors import KvnodeError, Overloaded
 from kvnode.grpc_status import CODES, DETAILS_KEY, to_status
+from kvnode.memory_budget import MemoryBudget
 from kvnode.security.authenticator import Authenticator
 from kvnode.security.principal import ANONYMOUS
+from kvnode.types import Seconds
+
+READ_TURN_MAX: Final[Seconds] = 2.0
+"""A request that takes longer to arrive stops counting, so that a stalled client does not block others."""
+
+
+def _is_small(memory: MemoryBudget) -> bool:
+    return memory.grpcio_calls_max < limits.GRPCIO_CALLS_MAX
+
+
+def memory_options(memory: MemoryBudget) -> list[tuple[str, int]]:
+    """Return the options that a grpcio server needs in order to stay within the budget."""
+    if not _is_small(memory):
+        return []
+    # The probes would raise the window of every stream to several MiB.
+    return [("grpc.http2.bdp_probe", 0), ("grpc.max_allowed_incoming_connections", memory.connections_max)]
+
+
+class _ReadTurn:
+    """One call's permission to receive its request."""
+
+    def __init__(self, turns: asyncio.Semaphore) -> None:
+        self._turns = turns
+        self._timer: asyncio.TimerHandle | None = None
+
+    async def wait(self) -> None:
+        """Wait for the turn, which lasts until `end`, the end of the call or `READ_TURN_MAX`."""
+        await self._turns.acquire()
+        self._timer = asyncio.get_running_loop().call_later(READ_TURN_MAX, self.end)
+        _call_task().add_done_callback(self.end)
+
+    def end(self, request: Any = None) -> Any:
+        """End the turn. This returns its argument, so that it can be the call's deserializer."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+            self._turns.release()
+        return request
 
 
 class OpenCallLimiter(grpc.aio.ServerInterceptor):
     """Counts every call from the arrival of its headers until grpcio has sent its status."""
 
-    def __init__(self, authenticator: Authenticator) -> None:
+    def __init__(self, authenticator: Authenticator, memory: MemoryBudget) -> None:
+        self._memory = memory
+        self._read_turns = asyncio.Semaphore(memory.grpcio_reads_max) if _is_small(memory) else None
         self._authenticator = authenticator
         self._calls = limits.SharedLimit("calls are open or have unread responses")
         self._peer_calls = limits.SharedLimit("calls of peers are open or have unread responses")
@@ -46,8 +91,10 @@ class OpenCallLimiter(grpc.aio.ServerInterceptor):
     ) -> Any:
         """Return the method's handler. At the limit, return one that first identifies the caller."""
         handler = await continuation(handler_call_details)
-        if self._calls.total < limits.GRPCIO_CALLS_MAX:
-            _count_call(self._calls, "")
+        if self._calls.total < self._memory.grpcio_calls_max:
+            _count_call(self._calls, "", self._memory.grpcio_calls_max)
+            if handler is not None and (turn := await self._wait_to_read(handler_call_details.method)):
+                return grpc.unary_unary_rpc_method_handler(handler.unary_unary, turn.end)
             return handler
         handler = handler or grpc.stream_stream_rpc_method_handler(_serve_unknown_method)
         # Only a streaming handler runs before the request has arrived, and can end a call without a message,
@@ -58,15 +105,26 @@ class OpenCallLimiter(grpc.aio.ServerInterceptor):
             handler.response_serializer,
         )
 
+    async def _wait_to_read(self, path: str) -> _ReadTurn | None:
+        """Wait until the call may receive its request. Return None if it needs no turn."""
+        if self._read_turns is None or path not in CLIENT_PATHS:
+            return None
+        turn = _ReadTurn(self._read_turns)
+        await turn.wait()
+        return turn
+
     async def _serve_from_reserve(
         self, path: str, handler: Any, requests: AsyncIterator[Any], context: Any
     ) -> None:
         try:
-            _count_call(*self._reserve_for(path, context))
+            _count_call(*self._reserve_for(path, context), self._memory.grpcio_calls_max)
         except Overloaded as error:
             self._reject(context, error)
             return
+        turn = await self._wait_to_read(path)
         request = requests if handler.request_streaming else await context.read()
+        if turn is not None:
+            turn.end()
         if request is grpc.aio.EOF:
             context.set_code(grpc.StatusCode.INTERNAL)
             context.set_details("the call has ended without a request")
@@ -118,9 +176,9 @@ def _call_task() -> asyncio.Task[Any]:
     return task
 
 
-def _count_call(calls: limits.SharedLimit, owner: str) -> None:
+def _count_call(calls: limits.SharedLimit, owner: str, calls_max: int) -> None:
     """Count the current call until it ends, or raise `Overloaded`."""
-    calls.acquire(owner, limits.GRPCIO_CALLS_MAX)
+    calls.acquire(owner, calls_max)
     _call_task().add_done_callback(lambda _: calls.release(owner))
 
 

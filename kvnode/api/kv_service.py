@@ -13,7 +13,7 @@ from functools import partial
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
-from kvnode.api.admission import AdmissionController, Admitted
+from kvnode.api.admission import AdmissionController, Admitted, no_memory_for_request
 from kvnode.api.batch import Batch
 from kvnode.api.large_requests import LargeRequests, may_be_large, weight_of
 from kvnode.api.lease_handlers import LeaseHandlers
@@ -31,6 +31,7 @@ from kvnode.codec.messages import (
     TxnRequest,
 )
 from kvnode.errors import KvnodeError
+from kvnode.memory_budget import OPERATION_BYTES
 from kvnode.observability.recorder import LONG_POLL
 from kvnode.observability.rpc import RpcInstrumentation, trailers_of
 from kvnode.routing import session
@@ -76,10 +77,10 @@ class KvService:
         self.admission = admission
         self._coordinators = coordinators
         self._leases = leases
-        self.responses = ResponseMemory(services.driver.loop)
+        self.responses = ResponseMemory(services.driver.loop, admission.memory)
         self._queue: deque[_Request] = deque()
         self._started_in_iteration = 0
-        self.large_requests = LargeRequests(services.driver.loop)
+        self.large_requests = LargeRequests(services.driver.loop, admission.memory)
 
     @property
     def in_flight(self) -> int:
@@ -130,6 +131,14 @@ class KvService:
 
     def serve(self, method: Method, call: Call, request: KvRequest, size_bytes: int, user: str) -> None:
         """Serve a parsed request that `admit` has accepted, and end `call` with its outcome."""
+        is_large = may_be_large(method, size_bytes) and self.large_requests.turn_weight > 0
+        held_bytes = size_bytes + (OPERATION_BYTES // 2 * self.large_requests.turn_weight if is_large else 0)
+        takes_memory = held_bytes > limits.PARKED_SIZE_BYTES_FREE and not method.is_renewal
+        if takes_memory and not self.admission.has_memory_for(user):
+            error = no_memory_for_request()
+            call.fail(error)
+            self.instrumentation.count_rejected(method.label, error)
+            return
         label = LONG_POLL if _is_long_poll(request) else method.label
         timeline = self.instrumentation.start(label, _consistency_of(request), call.headers, call.peer)
         timeline.user = user
@@ -148,7 +157,8 @@ class KvService:
         admitted = (
             None if method.is_renewal else Admitted(self.admission, user, size_bytes, responses, call.peer)
         )
-        is_large = may_be_large(method, size_bytes) and self.large_requests.turn_weight > 0
+        if takes_memory and admitted is not None:
+            admitted.count_as_large(held_bytes)
         arrived = self.large_requests.turn_arrived if is_large else now
         context = RequestContext(
             min(deadline, arrived + limits.REQUEST_WAIT_S_MAX),

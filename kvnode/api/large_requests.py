@@ -18,6 +18,7 @@ from kvnode import is_compiled, limits
 from kvnode.api.methods import KEYSPACES_SERVICE, Method
 from kvnode.codec.protobuf import Reader
 from kvnode.errors import DeadlineExpired, KvnodeError
+from kvnode.memory_budget import MemoryBudget
 from kvnode.routing.operation import unexpected
 from kvnode.runtime.call import Call
 from kvnode.runtime.next_iteration import NextIteration
@@ -85,8 +86,9 @@ class _Waiting(NamedTuple):
 class LargeRequests:
     """The large requests that wait on one node. Their senders take turns."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, memory: MemoryBudget) -> None:
         self._loop = loop
+        self._memory = memory
         self._by_sender: dict[str, deque[_Waiting]] = {}
         self._size_bytes = 0
         self._size_bytes_by_sender: dict[str, int] = {}
@@ -121,7 +123,7 @@ class LargeRequests:
         size_bytes = max(size_bytes, COUNTED_SIZE_BYTES_MIN * min(weight, WEIGHT_MAX) // WEIGHT_MAX)
         held = self._size_bytes_by_sender.get(sender, 0)
         total = self._size_bytes + size_bytes
-        limit = WAITING_SIZE_BYTES_MAX
+        limit = min(WAITING_SIZE_BYTES_MAX, self._memory.queued_requests_bytes)
         if held and total > limit and not limits.fits_reserve(held + size_bytes, total, limit):
             return False
         self._size_bytes = total

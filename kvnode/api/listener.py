@@ -15,8 +15,12 @@ import kvwire
 from kvcommon.addresses import as_target
 from kvnode import limits
 from kvnode.api.auth.interceptor import AuthInterceptor
-from kvnode.api.grpcio_limits import OpenCallLimiter
+from kvnode.api.grpcio_limits import OpenCallLimiter, memory_options
+from kvnode.api.methods import CLIENT_PATHS
 from kvnode.api.validation.malformed import DecodingServer
+from kvnode.api.wire_limits import WireLimits
+from kvnode.grpc_status import finish
+from kvnode.memory_budget import MemoryBudget
 from kvnode.security.authenticator import Authenticator
 from kvnode.startup_errors import cannot_listen
 from kvnode.types import Seconds
@@ -50,15 +54,22 @@ class Listener:
     never raise.
     """
 
-    def __init__(self, transport: str, listen: str, authenticator: Authenticator) -> None:
+    def __init__(
+        self, transport: str, listen: str, authenticator: Authenticator, memory: MemoryBudget
+    ) -> None:
         """Create the server. `transport` and `listen` are the settings `node.transport` and `node.listen`."""
         create_server: Any = {
             "kvwire": kvwire.server,
-            "grpcio": partial(grpc.aio.server, interceptors=[OpenCallLimiter(authenticator)]),
+            "grpcio": partial(grpc.aio.server, interceptors=[OpenCallLimiter(authenticator, memory)]),
         }[transport]
-        self.server: grpc.aio.Server = create_server(options=SERVER_OPTIONS)
+        # kvwire ignores the options for grpcio.
+        self.server: grpc.aio.Server = create_server(options=(*SERVER_OPTIONS, *memory_options(memory)))
         self.wire: kvwire.Server | None = self.server if isinstance(self.server, kvwire.Server) else None
         """The same server if it is a kvwire server, which has statistics, or None with grpcio."""
+        self.wire_limits = WireLimits(memory)
+        """The ports of the keyspaces share these limits."""
+        if self.wire is not None:
+            self.wire_limits.apply_to(self.wire, CLIENT_PATHS, finish)
         self._listen = listen
         self.authenticator = authenticator
         self._tls = authenticator.tls

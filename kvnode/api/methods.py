@@ -140,6 +140,10 @@ KEYSPACE_METHODS: Final = (
     KEEP_ALIVE,
     Method("ChangeKeyspace", KeyspaceRequest.decode, KEYSPACES_SERVICE),
 )
+CLIENT_PATHS: Final = frozenset(
+    method.path for method in (*METHODS, *KEYSPACE_METHODS) if not method.is_renewal
+)
+"""The methods whose requests may wait for memory. Renewals never wait for other requests (invariant 21)."""
 
 
 def may_write(request: object) -> bool:

@@ -16,6 +16,7 @@ from kvnode.api.peer_streams import PeerStreams
 from kvnode.codec.messages import RelayRequest, RelayResponse
 from kvnode.errors import InvalidRequest, KvnodeError
 from kvnode.grpc_status import abort, await_or_abort, finish
+from kvnode.memory_budget import MemoryBudget
 from kvnode.peer.handler import PeerHandler
 from kvnode.peer.rpcs import HEARTBEAT, PEER_RPCS, deserializer_of
 from kvnode.peer.transport import OnRelayResponse, PeerEndpoint, RelayReceiver
@@ -24,7 +25,8 @@ from kvnode.peer.transport import OnRelayResponse, PeerEndpoint, RelayReceiver
 class PeerService:
     """Serves all peer RPCs. Heartbeats and appends are answered in the order of their requests."""
 
-    def __init__(self, endpoint: PeerEndpoint) -> None:
+    def __init__(self, endpoint: PeerEndpoint, memory: MemoryBudget) -> None:
+        self._memory = memory
         self._endpoint = endpoint
         self._inline = PeerStreams(endpoint.fast_handler) if isinstance(endpoint, PeerHandler) else None
         self._streams: dict[asyncio.Task[Any], None] = {}
@@ -62,9 +64,16 @@ class PeerService:
         return found
 
     def _open_relay(
-        self, call: Any, peer: str, send: OnRelayResponse, end: Callable[[KvnodeError | None], None]
+        self,
+        call: Any,
+        peer: str,
+        send: OnRelayResponse,
+        end: Callable[[KvnodeError | None], None],
+        unsent_bytes: Callable[[], int],
     ) -> RelayReceiver:
-        receiver = self._relays[call] = self._endpoint.open_relay(peer, send, end)
+        receiver = self._relays[call] = self._endpoint.open_relay(
+            peer, send, end, lambda: unsent_bytes() > self._memory.relayed_responses_bytes
+        )
         if self._ended:
             receiver.drain()
         return receiver
@@ -73,12 +82,14 @@ class PeerService:
         """Handle one message of a relay stream on kvwire. `message` is the parsed request or its bytes."""
         receiver = self._relays.get(call)
         if receiver is None:
+            call.connection.is_protected = True
             call.add_done_callback(lambda _: self._relays.pop(call).close())
             receiver = self._open_relay(
                 call,
                 call.protocol.peer,
                 lambda response: call.post(response.encode()),
                 lambda error: call.finish(0) if error is None else finish(call, error),
+                lambda: call.buffered_bytes,
             )
         try:
             request = RelayRequest.decode(message) if isinstance(message, bytes) else message
@@ -91,7 +102,14 @@ class PeerService:
     async def _serve_relay(self, requests: AsyncIterator[Any], context: Any) -> AsyncIterator[Any]:
         """Serve a relay stream on a transport without inline handlers."""
         outgoing: asyncio.Queue[RelayResponse | KvnodeError | None] = asyncio.Queue()
-        receiver = self._open_relay(outgoing, context.peer(), outgoing.put_nowait, outgoing.put_nowait)
+        unsent_bytes = 0
+
+        def send(response: RelayResponse) -> None:
+            nonlocal unsent_bytes
+            unsent_bytes += _size_of(response)
+            outgoing.put_nowait(response)
+
+        receiver = self._open_relay(outgoing, context.peer(), send, outgoing.put_nowait, lambda: unsent_bytes)
 
         async def read() -> None:
             try:
@@ -108,7 +126,9 @@ class PeerService:
             while (response := await outgoing.get()) is not None:
                 if isinstance(response, KvnodeError):
                     await abort(context, response)
-                yield response
+                else:
+                    yield response
+                    unsent_bytes -= _size_of(response)
         finally:
             reader.cancel()
             self._relays.pop(outgoing).close()
@@ -185,6 +205,10 @@ class PeerService:
 
     async def _handle(self, request: Any, context: grpc.aio.ServicerContext[Any, Any]) -> Any:
         return await await_or_abort(context, self._endpoint.handle(request))
+
+
+def _size_of(response: RelayResponse) -> int:
+    return sum(len(result.response or b"") for result in response.results)
 
 
 async def _raise(error: KvnodeError) -> Any:

@@ -40,6 +40,7 @@ class PeerStreams:
         return True
 
     def _open(self, call: kvwire.ServerCall) -> list[_ResponseSlot]:
+        call.connection.is_protected = True
         call.add_done_callback(lambda _: self._pending.__delitem__(call))
         return self._pending.setdefault(call, [])
 

@@ -19,6 +19,7 @@ from kvnode.etcd.operations import (
     ReadKeys,
     shard_of,
 )
+from kvnode.memory_budget import MemoryBudget
 from kvnode.routing.operation import Operation, Services
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.keyspace.kinds import is_logged
@@ -31,13 +32,18 @@ class KeyspaceOperations:
     """Creates the operations of one node's keyspace requests."""
 
     def __init__(
-        self, services: Services, handlers: Handlers, clock: Callable[[], Hlc], rng: random.Random
+        self,
+        services: Services,
+        handlers: Handlers,
+        clock: Callable[[], Hlc],
+        rng: random.Random,
+        memory: MemoryBudget,
     ) -> None:
         self._services = services
         self._handlers = handlers
         self._rng = rng
         self._writes = NodeWrites(self._new_session, clock)
-        self._large_reads = LargeReads(services.driver.loop)
+        self._large_reads = LargeReads(services.driver.loop, memory)
 
     def _new_session(self) -> bytes:
         return self._rng.randbytes(16)

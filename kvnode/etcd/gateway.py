@@ -25,6 +25,7 @@ from kvnode.etcd.errors import etcd_status
 from kvnode.etcd.services import AUTHENTICATE, METHODS, EtcdMethod
 from kvnode.etcd.session import Backend, Session, check_still_allowed
 from kvnode.grpc_status import CODES
+from kvnode.memory_budget import MEMORY_ADVICE
 from kvnode.runtime.http_server import PLAIN_TEXT, Headers, HttpConnection, ProtocolViolation, Request
 from kvnode.shard.keyspace.history import ACTIVE
 from kvnode.shard.keyspace.kinds import is_logged
@@ -104,7 +105,8 @@ class Gateway:
         session = Session(
             self._backend, method.label, connection.auth_context, metadata, connection.peer, sender=connection
         )
-        session.response_size_bytes_max = RESPONSE_SIZE_BYTES_MAX
+        response_size_max = _response_size_bytes_max(self._backend)
+        session.response_size_bytes_max = response_size_max
         connection.add_done_callback(session.release)
         size_bytes_max = UNAUTHENTICATED_SIZE_BYTES_MAX
         if method.path != AUTHENTICATE:
@@ -122,11 +124,11 @@ class Gateway:
             await _send_stream(connection, session, method, method.handler(session, argument))
         else:
             response = await method.handler(session, argument)
-            if len(response) > RESPONSE_SIZE_BYTES_MAX and _is_write(method, argument):
+            if len(response) > response_size_max and _is_write(method, argument):
                 # The error for a range would tell the client that nothing was deleted (invariant 12).
                 raise OutcomeUnknown(
                     f"the delete was executed, but its response of {len(response)} bytes exceeds the JSON "
-                    f"gateway's limit of {RESPONSE_SIZE_BYTES_MAX}; leave out prev_kv, or use gRPC",
+                    f"gateway's limit of {response_size_max}; leave out prev_kv, or use gRPC",
                     executed="true",
                 )
             body = await _render(connection, session, method, response)
@@ -168,6 +170,11 @@ class Gateway:
         if status.info.state != ACTIVE:
             return "KEYSPACE NOT ACTIVE"
         return "ALARM NOSPACE" if status.is_full else ""
+
+
+def _response_size_bytes_max(backend: Backend) -> int:
+    """Return the size of the largest response, which is in memory serialized, parsed and as JSON at once."""
+    return min(RESPONSE_SIZE_BYTES_MAX, backend.memory.gateway_bytes // 4)
 
 
 def _is_write(method: EtcdMethod, request: bytes) -> bool:
@@ -240,10 +247,12 @@ async def _render(
     after: bytes = b"",
 ) -> bytearray:
     """Return the JSON of a serialized response. A large one takes turns with other work."""
-    if len(response) > RESPONSE_SIZE_BYTES_MAX:
+    size_max = _response_size_bytes_max(session.backend)
+    if len(response) > size_max:
+        advice = f", or {MEMORY_ADVICE}" if size_max < RESPONSE_SIZE_BYTES_MAX else ""
         raise KeyspaceError(
             f"the response has {len(response)} bytes, but the JSON gateway's limit is "
-            f"{RESPONSE_SIZE_BYTES_MAX}; read the range in pages with a limit, or use gRPC",
+            f"{size_max}; read the range in pages with a limit, or use gRPC{advice}",
             kind=ErrorKind.TOO_MUCH_WORK,
         )
     authorization = session.response_authorization

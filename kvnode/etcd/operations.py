@@ -19,6 +19,7 @@ from kvnode.codec.messages import Command, EtcdResponseHeader, KeyspaceRequest, 
 from kvnode.codec.protobuf import UNLIMITED, Reader
 from kvnode.errors import ErrorKind, KeyspaceError, KvnodeError, OutcomeUnknown, SessionExpired
 from kvnode.etcd import encoding
+from kvnode.memory_budget import MEMORY_ADVICE, MemoryBudget
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing.operation import LAST_ATTEMPT, AtLeader, Services
 from kvnode.routing.planner import Read, WaitForWriter
@@ -27,6 +28,7 @@ from kvnode.routing.retries import Retries
 from kvnode.routing.writes import StrongWrite, reused_request_id
 from kvnode.runtime.next_iteration import NextIteration
 from kvnode.runtime.request_context import RequestContext
+from kvnode.runtime.response_memory import no_room
 from kvnode.shard.apply_result import ApplyResult, Unfinished
 from kvnode.shard.client_sessions import TxnResult
 from kvnode.shard.keyspace import commands, deletion
@@ -318,7 +320,16 @@ class ReadKeys(KeyspaceRead):
         evaluation.pauses_before_scans = self.services.prefetcher.is_cold
         self._run = _Run(replica, keyspace, evaluation, self.slices_of(replica, evaluation))
         if self._read_slice(self._run):
+            if self._large_reads.is_full() and not self.reserve_room():
+                raise no_room()  # `KvService` repeats the request when there is room.
             self._large_reads.add(self)
+
+    def reserve_room(self) -> bool:
+        """Count the response before its size is known. Return False if there is no room for it."""
+        # A forwarded read has no room of its own on this node, so the node that has sent it retries.
+        return not self.context.hops and self.context.long_wait.grow_response(
+            limits.BATCH_RESPONSE_SIZE_BYTES_MAX
+        )
 
     def slices_of(self, replica: Replica, evaluation: Evaluation) -> Iterator[None]:
         """Start the evaluation."""
@@ -364,10 +375,12 @@ class ReadKeys(KeyspaceRead):
         for _ in run.slices:
             has_more = True
             break
-        if evaluation.size_bytes > limits.KEYSPACE_RESPONSES_SIZE_BYTES_MAX:
+        size_max = self._large_reads.memory.keyspace_response_bytes
+        if evaluation.size_bytes > size_max:
+            advice = f", or {MEMORY_ADVICE}" if size_max < limits.KEYSPACE_RESPONSES_SIZE_BYTES_MAX else ""
             raise KeyspaceError(
-                f"the response would have more than {limits.KEYSPACE_RESPONSES_SIZE_BYTES_MAX >> 20} MiB; "
-                "read the range in pages with a limit",
+                f"the response would have more than {size_max >> 20} MiB; "
+                f"read the range in pages with a limit{advice}",
                 kind=ErrorKind.TOO_MUCH_WORK,
             )
         if has_more:
@@ -408,6 +421,10 @@ class ReadDeletedKeys(ReadKeys):
     ) -> None:
         super().__init__(services, context, request, True, writes, large_reads)
         self._response = response
+
+    def reserve_room(self) -> bool:
+        """Return True, because the write has taken effect and cannot start again."""
+        return True
 
     def slices_of(self, replica: Replica, evaluation: Evaluation) -> Iterator[None]:
         """Start to read the history."""
@@ -452,7 +469,8 @@ class LargeReads:
     reads that hold nothing or whose users hold little. The other reads wait.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, memory: MemoryBudget) -> None:
+        self.memory = memory
         self._next_slice = NextIteration(loop, self._serve_next)
         self._queue: deque[ReadKeys] = deque()
         self._held: dict[ReadKeys, None] = {}
@@ -463,6 +481,11 @@ class LargeReads:
         self._held.pop(read, None)
         self._queue.append(read)
         self._schedule()
+
+    def is_full(self) -> bool:
+        """Return True if a further read needs room in `ResponseMemory`. The largest read does not count."""
+        sizes = [read.size_bytes for read in [*self._queue, *self._held]]
+        return sum(sizes) - max(sizes, default=0) >= self.memory.keyspace_reads_bytes
 
     def hold(self, read: ReadKeys) -> None:
         """Count the memory of a read that waits for the disk."""
@@ -484,9 +507,7 @@ class LargeReads:
         reads = [*queue, *self._held]
         sizes = [each.size_bytes for each in reads]
         total = sum(sizes)
-        if total > min(
-            limits.KEYSPACE_RESPONSES_SIZE_BYTES_MAX, max(sizes) + limits.RESPONSES_SIZE_BYTES_MAX
-        ):
+        if total > min(self.memory.keyspace_response_bytes, max(sizes) + self.memory.responses_bytes):
             largest = max(reads, key=_size_of)
             modest = self._next_modest(reads) if self._was_largest_served or largest in self._held else None
             read = largest if modest is None else modest
@@ -503,7 +524,7 @@ class LargeReads:
         for read in reads:
             by_user[read.context.user] = by_user.get(read.context.user, 0) + read.size_bytes
         for read in self._queue:
-            if not read.size_bytes or by_user[read.context.user] < limits.RESPONSES_SIZE_BYTES_MAX // 4:
+            if not read.size_bytes or by_user[read.context.user] < self.memory.responses_bytes // 4:
                 return read
         return None
 

@@ -20,6 +20,7 @@ from kvnode.api.auth.authorizer import UNAUTHENTICATED_SIZE_BYTES_MAX
 from kvnode.api.auth.policy import UNAUTHENTICATED_METHOD
 from kvnode.api.client_calls import sender_of
 from kvnode.api.listener import EVICTION_GRACE
+from kvnode.api.wire_limits import WireLimits
 from kvnode.codec.messages import KeyspaceDescribe, KeyspaceEndpoint, KeyspaceRequest
 from kvnode.errors import KvnodeError
 from kvnode.etcd import calls
@@ -122,11 +123,12 @@ async def announce(backend: Backend) -> None:
 class Port:
     """The server on one keyspace's address. A connection's first bytes choose between gRPC and HTTP/1.1."""
 
-    def __init__(self, backend: Backend, listen: str) -> None:
+    def __init__(self, backend: Backend, listen: str, wire_limits: WireLimits) -> None:
         self._backend = backend
         self._listen = listen
         self.server = kvwire.server(options=SERVER_OPTIONS)
-        self._http = HttpServer(backend.loop, Gateway(backend).serve)
+        wire_limits.apply_to(self.server, [method.path for method in METHODS], calls.finish)
+        self._http = HttpServer(backend.loop, Gateway(backend).serve, backend.memory)
         self.server.fallback = self._http.connect
         self._tls = backend.authenticator.tls_of(backend.keyspace)
         self._credentials = kvwire.ServerCredentials(None, allow_plaintext=True)

@@ -31,6 +31,7 @@ from kvnode.codec.messages import (
 from kvnode.errors import DeadlineExpired, ErrorKind, KeyspaceError, KvnodeError, Overloaded, Unavailable
 from kvnode.etcd.calls import with_bearer_token
 from kvnode.etcd.errors import NO_LEADER, etcd_status
+from kvnode.memory_budget import MemoryBudget
 from kvnode.routing.operation import Callback
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.response_memory import Claim, Sender
@@ -75,6 +76,7 @@ class Backend:
     shards: ShardAdmin
     authenticator: Authenticator
     passwords: PasswordHasher
+    memory: MemoryBudget
 
     def __post_init__(self) -> None:
         self.loop = self.watches.loop

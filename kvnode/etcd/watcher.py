@@ -17,7 +17,6 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvcommon.keyspaces import prefix_of
-from kvnode import limits
 from kvnode.codec.messages import EtcdEvent, EtcdWatchResponse, KeyspaceChanges
 from kvnode.errors import ErrorKind, KeyspaceError, KvnodeError
 from kvnode.shard.event_buffer import ORDINAL_MAX, Position, position_after
@@ -263,7 +262,7 @@ class KeyspaceWatcher:
         self._parts = parts
         parts.add(part)
         parts.ordinal = part.ordinal
-        if parts.size_bytes > limits.KEYSPACE_RESPONSES_SIZE_BYTES_MAX:
+        if parts.size_bytes > self._watchers.memory.keyspace_response_bytes:
             raise self.give_up(self._revision + 1)
         self._watchers.hold_parts(self, self._user, parts.size_bytes)
 

@@ -54,10 +54,14 @@ class FaultyEndpoint:
         return await self._endpoint.install_snapshot(self._parts(requests))
 
     def open_relay(
-        self, peer: str, send: OnRelayResponse, end: Callable[[KvnodeError | None], None]
+        self,
+        peer: str,
+        send: OnRelayResponse,
+        end: Callable[[KvnodeError | None], None],
+        is_congested: Callable[[], bool] | None = None,
     ) -> RelayReceiver:
         """Serve a relay stream whose requests are dropped or delayed one by one."""
-        return _FaultyRelayReceiver(self._endpoint.open_relay(peer, send, end), self._links)
+        return _FaultyRelayReceiver(self._endpoint.open_relay(peer, send, end, is_congested), self._links)
 
     async def _parts(self, requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
         first = True

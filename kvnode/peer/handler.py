@@ -121,10 +121,14 @@ class PeerHandler(Subsystem):
         return response
 
     def open_relay(
-        self, peer: str, send: OnRelayResponse, end: Callable[[KvnodeError | None], None]
+        self,
+        peer: str,
+        send: OnRelayResponse,
+        end: Callable[[KvnodeError | None], None],
+        is_congested: Callable[[], bool] | None = None,
     ) -> RelayReceiver:
         """Begin to serve a relay stream. `RelaySession` describes the arguments."""
-        return RelaySession(self._relayed, self._headers, self._driver.loop, peer, send, end)
+        return RelaySession(self._relayed, self._headers, self._driver.loop, peer, send, end, is_congested)
 
     def _replica(self, shard: Shard) -> Replica:
         replica = self._replicas.get(shard)

@@ -22,6 +22,7 @@ from kvnode import limits
 from kvnode.codec.messages import RelayCall, RelayRequest, RelayResponse, RelayResult
 from kvnode.errors import KvnodeError
 from kvnode.grpc_status import from_operation_error
+from kvnode.memory_budget import MemoryBudget
 from kvnode.observability.span_context import SpanContext, traceparent_of
 from kvnode.peer.header import PeerHeaders, header_of
 from kvnode.peer.transport import PeerUnreachable, RelayStream, Transport
@@ -88,12 +89,14 @@ class Relay:
         deadlines: Deadlines,
         loop: asyncio.AbstractEventLoop,
         fetch_map: Callable[[NodeName, int], Awaitable[None]],
+        memory: MemoryBudget,
     ) -> None:
         """Create the relay. `fetch_map` adopts a peer's cluster map of at least the given epoch."""
         self.transport = transport
         self.headers = headers
         self.deadlines = deadlines
         self.loop = loop
+        self.memory = memory
         self._fetch_map = fetch_map
         self._lanes: dict[tuple[NodeName, bool], _Lane] = {}
         self._open: dict[_Lane, None] = {}
@@ -250,13 +253,14 @@ class _Lane:
         self._cancelled = []
         now: Seconds = self._relay.loop.time()
         size_limit = self._sent_bytes + limits.RELAY_MESSAGE_SIZE_BYTES
+        backlog_max = self._relay.memory.relay_backlog_bytes
         rejected: list[PeerCall] = []
         for call in list(self._unsent.values()):
             if self._sent_bytes >= size_limit:
                 break
             message = call.message
             del self._unsent[message.id]
-            if self._sent_bytes - self._received_bytes > limits.RELAY_BACKLOG_SIZE_BYTES_MAX:
+            if self._sent_bytes - self._received_bytes > backlog_max:
                 rejected.append(call)
                 continue
             call.is_sent = True

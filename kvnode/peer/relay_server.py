@@ -8,8 +8,9 @@ from typing import Final
 
 from kvnode import limits
 from kvnode.codec.messages import RelayCall, RelayRequest, RelayResponse, RelayResult
-from kvnode.errors import InvalidRequest, KvnodeError, Unavailable
+from kvnode.errors import InvalidRequest, KvnodeError, Overloaded, Unavailable
 from kvnode.grpc_status import to_operation_error
+from kvnode.memory_budget import MEMORY_ADVICE
 from kvnode.observability.rpc import Headers, Trailers
 from kvnode.peer.header import PeerHeaders, header_of
 from kvnode.runtime.call import Call
@@ -56,6 +57,10 @@ class RelayedCall(Call):
             problem = f"the response has {len(response)} bytes, but at most {size_max} can be forwarded"
             self.send_error(InvalidRequest("limit", f"{problem}; read fewer keys, or omit `text`"), trailers)
             return
+        if self.is_read and len(response) > limits.RESPONSE_SIZE_BYTES_FREE and self._session.is_congested:
+            problem = f"too many responses to forwarded reads wait for {self.sender}"
+            self.send_error(Overloaded(f"{problem}; try again, or {MEMORY_ADVICE}"), trailers)
+            return
         result = RelayResult(id=self._id, response=response)
         if self.is_read:
             self._session.add_read(self, result)
@@ -81,6 +86,7 @@ class RelaySession:
         peer: str,
         send: Callable[[RelayResponse], None],
         end: Callable[[KvnodeError | None], None],
+        is_congested: Callable[[], bool] | None = None,
     ) -> None:
         """Create the session.
 
@@ -91,6 +97,7 @@ class RelaySession:
             peer: The caller's address in gRPC's format.
             send: Sends a message on the stream.
             end: Ends the stream with an error, or with OK.
+            is_congested: Returns True while the stream has no room for large results of reads.
         """
         self.peer = peer
         self.sender: NodeName = ""
@@ -99,6 +106,7 @@ class RelaySession:
         self._loop = loop
         self._send = send
         self._end = end
+        self._is_congested = is_congested
         self._calls: dict[int, RelayedCall] = {}
         self._results: list[RelayResult] = []
         self._reads: list[tuple[RelayedCall, RelayResult]] = []
@@ -114,6 +122,11 @@ class RelaySession:
     def access_epoch(self) -> int:
         """The epoch of this node's access rules."""
         return self._headers.access_epoch
+
+    @property
+    def is_congested(self) -> bool:
+        """True if the peer has not read so many results that large reads must fail."""
+        return self._is_congested is not None and self._is_congested()
 
     def is_member(self, name: NodeName) -> bool:
         """Return True if the node is in this node's cluster map."""

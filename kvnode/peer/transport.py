@@ -248,5 +248,9 @@ class PeerEndpoint(Protocol):
     ) -> replication_pb2.InstallSnapshotResponse: ...
 
     def open_relay(
-        self, peer: str, send: OnRelayResponse, end: Callable[[KvnodeError | None], None]
+        self,
+        peer: str,
+        send: OnRelayResponse,
+        end: Callable[[KvnodeError | None], None],
+        is_congested: Callable[[], bool] | None = None,
     ) -> RelayReceiver: ...

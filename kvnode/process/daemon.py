@@ -212,12 +212,14 @@ class Process:
             self._exit_as_removed(has_replicas=not node.core.replica_set.is_empty)
         ApplyMarker(Path(config.node.data_dir)).attach(node.replicas)
         node.add_map_listener(self._on_map)
-        listener = self._new_listener()
+        listener = self._new_listener(env)
         metrics = self._build_metrics(listener)
         self._server = Server(
             listener,
             node,
-            PeerService(injector.endpoint(node.peer_handler) if injector else node.peer_handler),
+            PeerService(
+                injector.endpoint(node.peer_handler) if injector else node.peer_handler, node.core.memory
+            ),
             self._authenticator,
             metrics,
             FaultService(injector, node.serving.lessor) if injector else None,
@@ -315,7 +317,9 @@ class Process:
         bootstrapper = Bootstrapper(
             config, uid, env.transport, self._loop, _new_generation, self._report_waiting
         )
-        server = BootstrapServer(self._new_listener(), bootstrapper.handle, lambda: bootstrapper.wait_reason)
+        server = BootstrapServer(
+            self._new_listener(env), bootstrapper.handle, lambda: bootstrapper.wait_reason
+        )
         await server.listener.start()
         try:
             return await bootstrapper.run()
@@ -333,8 +337,10 @@ class Process:
         self._notifier.status(status)
         self._notifier.ready()
 
-    def _new_listener(self) -> Listener:
-        self._listener = Listener(self._config.node.transport, self._config.node.listen, self._authenticator)
+    def _new_listener(self, env: Environment) -> Listener:
+        node = self._config.node
+        memory = node.memory_budget(env.memory_bytes)
+        self._listener = Listener(node.transport, node.listen, self._authenticator, memory)
         return self._listener
 
     async def _fetch_access_rules(self) -> None:

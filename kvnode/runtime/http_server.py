@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, cast
 import h11
 
 from kvcommon import portable
+from kvnode.memory_budget import MemoryBudget
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.types import Seconds
 
@@ -74,7 +75,8 @@ class HttpServer:
 
     malformed_message = "this port serves gRPC and HTTP/1.1, but the request is malformed or too large"
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, serve: Handler) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, serve: Handler, memory: MemoryBudget) -> None:
+        self._memory = memory
         self.loop = loop
         self.serve = serve
         self.tasks = BackgroundTasks(loop)
@@ -88,7 +90,7 @@ class HttpServer:
 
     def admit(self, connection: HttpConnection) -> bool:
         """Register a connection, and return False if there is no room for it."""
-        if len(self.connections) >= CONNECTIONS_MAX:
+        if len(self.connections) >= min(CONNECTIONS_MAX, self._memory.connections_max):
             replaced = min(self.connections, key=lambda other: (other.is_authenticated, not other.is_idle))
             if replaced.is_authenticated and not replaced.is_idle:
                 return False
@@ -101,7 +103,7 @@ class HttpServer:
         if connection in self.connections:
             self.buffered_bytes += size_bytes - self.connections[connection]
             self.connections[connection] = size_bytes
-        while self.buffered_bytes > BUFFERED_BYTES_MAX:
+        while self.buffered_bytes > min(BUFFERED_BYTES_MAX, self._memory.gateway_bytes):
             max(self.connections, key=self.connections.__getitem__).abort("the memory quota was exceeded")
 
     def remove(self, connection: HttpConnection) -> None:
@@ -446,7 +448,7 @@ class SingleRequestServer(HttpServer):
         self, loop: asyncio.AbstractEventLoop, serve: Handler, connections_max: int, duration_max: Seconds
     ) -> None:
         """Create a server that closes each connection after `duration_max`, whatever its state."""
-        super().__init__(loop, serve)
+        super().__init__(loop, serve, MemoryBudget())
         self._connections_max = connections_max
         self._duration_max = duration_max
 

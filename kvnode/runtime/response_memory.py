@@ -1,11 +1,12 @@
 """Limits the memory of large responses that are being built or that their clients have not read yet.
 
-Invariant 15: a response gets room if it fits into `limits.RESPONSES_SIZE_BYTES_MAX`. Beyond that limit, it
+Invariant 15: a response gets room if it fits into its share of the memory budget. Beyond that limit, it
 gets room only if its connection holds little else, so a client that does not read delays only itself.
 
 Many connections could still fill the memory. At twice the limit, a pool therefore has room only for
 users who have no other response, and cancels the responses on connections that their clients do not read.
-An anonymous connection counts as a user, but only while few anonymous connections hold responses.
+An anonymous connection counts as a user, but only while few anonymous connections hold responses. A small
+budget also ends these reserves.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import Final, Protocol
 
 from kvnode import limits
 from kvnode.errors import Overloaded
+from kvnode.memory_budget import MemoryBudget
 from kvnode.runtime.next_iteration import NextIteration
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.timeouts import wait_for_event
@@ -53,8 +55,12 @@ class Sender(Protocol):
 class ResponseMemory:
     """The large responses of one node's unary calls, or those of its watch streams."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, budget: MemoryBudget, *, for_watches: bool = False
+    ) -> None:
         self._loop = loop
+        self.budget = budget
+        self._is_for_watches = for_watches
         self.total = 0
         self.queued_replies = 0
         """The replies that streams have queued behind their unread responses."""
@@ -72,6 +78,17 @@ class ResponseMemory:
         self._next_grant = NextIteration(loop, self._grant)
         self._is_checking = False
 
+    @property
+    def limit_bytes(self) -> int:
+        """The total up to which every response gets room."""
+        return self.budget.watch_responses_bytes if self._is_for_watches else self.budget.responses_bytes
+
+    @property
+    def _with_reserves_bytes(self) -> int:
+        if self._is_for_watches:
+            return self.budget.watch_responses_with_reserves_bytes
+        return self.budget.responses_with_reserves_bytes
+
     def has_room(self, claim: Claim, size_bytes: int) -> bool:
         """Return True if the claim may grow to this size. A new claim does not overtake waiting ones."""
         return bool(claim.size_bytes or claim.connection not in self._waiting) and self._fits(
@@ -81,16 +98,19 @@ class ResponseMemory:
     def _fits(self, claim: Claim, size_bytes: int) -> bool:
         own = claim.size_bytes
         others = self.total - own
-        if others + size_bytes <= limits.RESPONSES_SIZE_BYTES_MAX:
+        limit = self.limit_bytes
+        if others + size_bytes <= limit:
             return True
-        if self._by_connection[claim.connection] - own > limits.RESPONSES_SIZE_BYTES_MAX // 16:
+        if self._by_connection[claim.connection] - own > limit // 16:
             return False
-        if others < 2 * limits.RESPONSES_SIZE_BYTES_MAX:
+        if others < 2 * limit:
             return True
         if not self._is_checking:
             self._is_checking = True
             self._checked = {each: sender.connection_progress_bytes for each, sender in self._sending.items()}
             self._loop.call_later(STALL_INTERVAL, self._discard_stalled)
+        if others >= self._with_reserves_bytes:
+            return False
         if claim.user:
             return self._by_user[claim.user] == own
         other_connections = len(self._by_anonymous_connection) - bool(own)
@@ -98,7 +118,7 @@ class ResponseMemory:
 
     def is_excessive(self, claim: Claim) -> bool:
         """Return True if the claim has no room, and the pool holds more than four times its limit."""
-        return self.total > 4 * limits.RESPONSES_SIZE_BYTES_MAX and not self._fits(claim, claim.size_bytes)
+        return self.total > 4 * self.limit_bytes and not self._fits(claim, claim.size_bytes)
 
     def _discard_stalled(self) -> None:
         self._is_checking = False
@@ -244,7 +264,9 @@ class StreamClaim(Claim):
             self._count_replies(queued_replies)
         if queued_replies > limits.WATCH_REPLIES_RESERVED_PER_STREAM:
             limits.admit(
-                self._memory.queued_replies, limits.WATCH_REPLIES_MAX, "replies on watch streams are unread"
+                self._memory.queued_replies,
+                self._memory.budget.watch_replies_max,
+                "replies on watch streams are unread",
             )
 
     def hold_batch(self) -> bool:
@@ -254,7 +276,7 @@ class StreamClaim(Claim):
         a limit too, because a stream on grpcio never counts as blocked.
         """
         can_send = not self._sender.is_blocked and self._has_room
-        count_max = limits.REMOTE_WATCH_BATCHES_MAX * (2 if can_send else 1)
+        count_max = self._memory.budget.remote_watch_batches_max * (2 if can_send else 1)
         if self._fetched_batches and self._memory.fetched_batches >= count_max:
             return False
         self._fetched_batches += 1
@@ -283,7 +305,7 @@ class StreamClaim(Claim):
         """Return True if the stream may produce responses now. Otherwise `wake` is called when it may."""
         if self._wake is None or self._has_room:
             return True
-        self._memory.enqueue(self, limits.RESPONSES_SIZE_BYTES_MAX // 8, self._wake)
+        self._memory.enqueue(self, self._memory.limit_bytes // 8, self._wake)
         return False
 
     def on_produced(self, responses: list[bytes]) -> None:
@@ -303,6 +325,6 @@ class StreamClaim(Claim):
 def no_room() -> Overloaded:
     """Return the error for a read whose response has found no room."""
     return Overloaded(
-        f"the node holds more than {limits.RESPONSES_SIZE_BYTES_MAX} bytes of responses that clients have "
-        "not read yet; read the earlier responses, and try again"
+        "the node has no room for more responses that clients have not read yet; read the earlier responses "
+        "and try again"
     )

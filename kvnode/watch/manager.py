@@ -21,6 +21,7 @@ from kvcommon.histogram import Histogram
 from kvcommon.watch_client import WatchMultiplexer
 from kvnode import limits
 from kvnode.errors import KvnodeError, Unavailable
+from kvnode.memory_budget import MemoryBudget
 from kvnode.observability.outcomes import outcome_of
 from kvnode.observability.recorder import Recorder
 from kvnode.peer.transport import Transport
@@ -77,12 +78,13 @@ class WatchManager(Subsystem):
     on_traced: Callable[[Shard, str, float, int], None]
     prefetcher: Prefetcher
     work_queue: WorkQueue
+    memory: MemoryBudget
 
     def __post_init__(self) -> None:
         self.loop = self.driver.loop
         self.clock = self.driver.times.clock
         self.streams: dict[StreamOutput[Any], None] = {}
-        self.responses = ResponseMemory(self.loop)
+        self.responses = ResponseMemory(self.loop, self.memory, for_watches=True)
         """The responses that the streams' clients have not read yet."""
         self.count = 0
         """The number of open subscriptions."""
@@ -148,8 +150,8 @@ class WatchManager(Subsystem):
 
     def check_limits(self, count: int, size_bytes: int, user: str) -> None:
         """Raise `Overloaded` unless `count` more shard watches with requests of this size fit."""
-        count_max = limits.WATCHES_MAX
-        size_max = limits.WATCH_REQUESTS_SIZE_BYTES_MAX
+        count_max = self.memory.watches_max
+        size_max = self.memory.watch_requests_bytes
         if user and self._count_by_user[user] < limits.WATCHES_RESERVED_PER_USER:
             count_max += count_max // 10
             size_max += size_max // 10
@@ -234,7 +236,7 @@ class WatchManager(Subsystem):
             for watcher in self._watcher_groups.pop(shard).watchers():
                 watcher.end(no_replica_error(self.me, shard))
         if replica is not None and shard not in self._watcher_groups:
-            self._watcher_groups[shard] = WatcherGroup(replica, self.prefetcher)
+            self._watcher_groups[shard] = WatcherGroup(replica, self.prefetcher, self.memory)
         return self._watcher_groups.get(shard)
 
     def _other_replicas(self, shard: Shard) -> dict[NodeName, bool]:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from kvnode import limits
 from kvnode.errors import KvnodeError, Overloaded
+from kvnode.memory_budget import MemoryBudget
 from kvnode.protocol.two_phase_commit.locks import Interval
 from kvnode.runtime.prefetch import Prefetch, Prefetcher
 from kvnode.shard.event_buffer import Position, last_complete_index, position_after
@@ -90,7 +91,8 @@ BatchCache = dict[tuple[FilterGroup | None, Cursor], tuple[EventBatch, Cursor]]
 class WatcherGroup:
     """All watchers of one replica."""
 
-    def __init__(self, replica: Replica, prefetcher: Prefetcher) -> None:
+    def __init__(self, replica: Replica, prefetcher: Prefetcher, memory: MemoryBudget) -> None:
+        self.memory = memory
         self.replica = replica
         self._prefetcher = prefetcher
         self._prefetches: dict[Member, Prefetch] = {}
@@ -161,7 +163,7 @@ class WatcherGroup:
         """
         self._parts_size_bytes += size_bytes - self._parts.get(watcher, (user, 0))[1]
         self._parts[watcher] = (user, size_bytes)
-        size_max = limits.KEYSPACE_RESPONSES_SIZE_BYTES_MAX
+        size_max = self.memory.keyspace_response_bytes
         if self._parts_size_bytes <= size_max:
             return
         by_user: dict[str, int] = {}

@@ -21,6 +21,7 @@ from hypothesis import strategies as st
 from kvapi.v1 import etcd_pb2
 from kvnode.errors import KeyspaceError, Unauthenticated
 from kvnode.etcd import gateway, gateway_json
+from kvnode.memory_budget import MemoryBudget
 from kvnode.runtime import http_server
 from tests.support.http_client import Client
 from tests.support.hypothesis_profile import fuzz
@@ -68,8 +69,8 @@ def new_server() -> http_server.HttpServer:
             raise Unauthenticated("the token is unknown")
 
     authorizer = SimpleNamespace(authenticate=authenticate, audit_denial=lambda error, peer: error)
-    backend: Any = SimpleNamespace(authorizer=authorizer)
-    return http_server.HttpServer(asyncio.get_running_loop(), gateway.Gateway(backend).serve)
+    backend: Any = SimpleNamespace(authorizer=authorizer, memory=MemoryBudget())
+    return http_server.HttpServer(asyncio.get_running_loop(), gateway.Gateway(backend).serve, MemoryBudget())
 
 
 def post(body: bytes, path: str = "kv/put", token: str = "good", size: int = 0) -> bytes:

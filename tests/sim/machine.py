@@ -288,7 +288,7 @@ class SimNode:
         add_services(
             AuthInterceptor(self.server, authenticator),
             node,
-            PeerService(node.peer_handler),
+            PeerService(node.peer_handler, node.core.memory),
             authenticator,
             build_metrics(node),
         )

@@ -9,6 +9,7 @@ from typing import Any
 from kvnode import cluster_version
 from kvnode.codec.messages import RelayRequest, RelayResponse
 from kvnode.errors import KvnodeError
+from kvnode.memory_budget import MemoryBudget
 from kvnode.peer.header import PeerHeaders
 from kvnode.peer.relay import PeerCall, Relay
 from kvnode.peer.relay_server import Handler, RelayedCall, RelaySession
@@ -57,10 +58,16 @@ class Peer:
         call.on_cancel = lambda: self.cancelled.append(request)
 
     def open_relay(
-        self, peer: str, send: OnRelayResponse, end: Callable[[KvnodeError | None], None]
+        self,
+        peer: str,
+        send: OnRelayResponse,
+        end: Callable[[KvnodeError | None], None],
+        is_congested: Callable[[], bool] | None = None,
     ) -> RelayReceiver:
         """Begin to serve a stream."""
-        return RelaySession(self.handlers, self.headers, asyncio.get_running_loop(), peer, send, end)
+        return RelaySession(
+            self.handlers, self.headers, asyncio.get_running_loop(), peer, send, end, is_congested
+        )
 
     def advance_map(self, changes_access: bool = False) -> None:
         """Adopt a newer cluster map than the other nodes have."""
@@ -156,7 +163,9 @@ class Caller:
         self.loop = asyncio.get_running_loop()
         self.headers = make_headers("a")
         self.deadlines = Deadlines(self.loop)
-        self.relay = Relay(transport, self.headers, self.deadlines, self.loop, self._fetch_map)
+        self.relay = Relay(
+            transport, self.headers, self.deadlines, self.loop, self._fetch_map, MemoryBudget()
+        )
         self.outcomes: dict[bytes, Any] = {}
         self.fetches: list[tuple[str, int, asyncio.Future[None]]] = []
 

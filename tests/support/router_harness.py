@@ -215,7 +215,9 @@ class RouterHarness:
         )
         self.deadlines = Deadlines(loop)
         transport: Any = self
-        self.relay = Relay(transport, make_headers("1"), self.deadlines, loop, self._fetch_map)
+        self.relay = Relay(
+            transport, make_headers("1"), self.deadlines, loop, self._fetch_map, MemoryBudget()
+        )
         self.services = self._services(proposer)
         self.local = self.services.local
         self.router = self.services.router
@@ -232,7 +234,7 @@ class RouterHarness:
             self.two_phase.coordinators,
             leases,
             RpcInstrumentation(recorder, self.telemetry.tracing),
-            AdmissionController("1", lambda: 1 << 20),
+            AdmissionController("1", lambda: 1 << 20, MemoryBudget()),
             keyspaces,
         )
         for replica in self.replicas.values():

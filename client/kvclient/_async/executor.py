@@ -193,7 +193,7 @@ class Executor:
                     self.request_ids.end(call)
 
     def _begin(self, calls: Sequence[Call]) -> None:
-        """Give each strong write its request id, and tell writes and comparisons what this client has seen."""
+        """Give each strong write its request id, and tell writes and comparisons what the client has seen."""
         for call in calls:
             if call.executes_once:
                 self.request_ids.begin(call)

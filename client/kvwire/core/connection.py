@@ -88,6 +88,8 @@ class Connection(Generic[AnyStream]):
         self.settings_received = False
         """True once the peer's first SETTINGS frame has arrived."""
         self.buffered_bytes = 0
+        self.is_protected = False
+        """True if the memory quota should close other connections first."""
         self.quota_released = False
         self.memory = memory
         self._metadata_size_max = metadata_size_max

@@ -63,6 +63,7 @@ class ServerCall(Stream["ServerConnection"]):
         "head",
         "headers_sent",
         "initial_metadata",
+        "is_admitted",
         "is_cancelled",
         "message",
         "method",
@@ -89,6 +90,8 @@ class ServerCall(Stream["ServerConnection"]):
         self.skip_next_compression = False
         self.writes_since_yield = self.decompressed_size = 0
         self.done = self.is_cancelled = self.headers_sent = self._is_settled = False
+        self.is_admitted = False
+        """True once the server's `request_filter` has let the request arrive."""
         self.request_queue: MessageQueue | None = None
         self.message: tuple[int, bytes] | None = None
         self.task: asyncio.Task[None] | None = None
@@ -193,6 +196,23 @@ class ServerCall(Stream["ServerConnection"]):
             self.message = (compressed, message)
             if len(message) > SMALL_REQUEST_BYTES:
                 self.charge(len(message))  # The handler keeps the message until the call ends.
+
+    def replenish(self) -> None:
+        """Grant credit, unless the server's `request_filter` withholds it from an incomplete request."""
+        partial = self._partial
+        if self.missing and partial is not None and not self.is_admitted and not self.is_closed:
+            request_filter = self.server.request_filter
+            if (
+                request_filter is not None
+                and self.request_queue is None
+                and not self.method.request_streaming
+            ):
+                self.is_admitted = not self.done and request_filter(self, partial.size + self.missing)
+                if self.done:
+                    self._discard_partial()
+                if not self.is_admitted:
+                    return
+        super().replenish()
 
     def on_end(self) -> None:
         """Handle the end of the request, and dispatch a unary request to its handler."""

@@ -121,6 +121,14 @@ class Server(grpc.aio.Server):
         """The number of times that peers exceeded each limit, by the limit's name."""
         self.header_filter: Callable[[ServerCall], bool] | None = None
         """Inspects each call before any message is buffered. Returns False if it has finished the call."""
+        self.request_filter: Callable[[ServerCall, int], bool] | None = None
+        """Gets each call whose unary request needs several frames, with the request's size in bytes.
+
+        If it returns False, the stream gets no further credit, and the filter is asked again after each frame
+        and on `ServerCall.replenish`. It may also finish the call.
+        """
+        self.connections_max = limits.CONNECTIONS_MAX
+        """If this is lowered, a connection without calls is closed to make room for a new one."""
         self.unauthenticated: dict[ServerProtocol, None] = {}
         """The connections that the header filter has not yet removed from here by authenticating them.
 
@@ -215,6 +223,11 @@ class Server(grpc.aio.Server):
 
     # ---- connections ---------------------------------------------------------------------------------------
 
+    def use_quota(self, quota: MemoryQuota) -> None:
+        """Replace the server's own memory quota, before the server starts."""
+        quota.add_users(_Connections(self._protocols))
+        self._memory = quota
+
     def _connect(self) -> ServerProtocol:
         connection = ServerConnection(
             self._memory,
@@ -239,27 +252,37 @@ class Server(grpc.aio.Server):
         transport = protocol.transport
         protocol.peer = addresses.peer_name(transport.get_extra_info("peername"))
         protocol.auth_context = auth_context(transport)
-        if len(self._protocols) >= limits.CONNECTIONS_MAX and self.unauthenticated:
+        connections_max = min(self.connections_max, limits.CONNECTIONS_MAX)
+        if len(self._protocols) >= connections_max and self.unauthenticated:
             oldest = next(iter(self.unauthenticated))
             del self.unauthenticated[oldest], self._protocols[oldest]
             oldest.abort(
                 "connection limit reached: evicted the oldest unauthenticated connection", "connections"
             )
+        elif len(self._protocols) >= connections_max and connections_max < limits.CONNECTIONS_MAX:
+            self._evict_idle()
         self._protocols[protocol] = None
         if self.header_filter is not None:
             self.unauthenticated[protocol] = None
         self.connections_opened += 1
         tls = transport.get_extra_info("ssl_object")
-        if len(self._protocols) > limits.CONNECTIONS_MAX:
-            protocol.abort(
-                f"connection limit reached: {limits.CONNECTIONS_MAX} connections are open", "connections"
-            )
+        if len(self._protocols) > connections_max:
+            protocol.abort(f"connection limit reached: {connections_max} connections are open", "connections")
         elif self._stopping is not None:
             protocol.abort(SHUTDOWN_DETAILS)
         elif tls is not None and self.fallback is None and tls.selected_alpn_protocol() not in ALPN:
             protocol.abort("the client did not negotiate HTTP/2 with ALPN")
         elif tls is not None and not any(own and own.context is tls.context for _, own in self._bound):
             protocol.abort("the server's certificates were rotated during the TLS handshake")
+
+    def _evict_idle(self) -> None:
+        """Close the oldest connection without calls. Its client reconnects for the next call."""
+        idle = next((protocol for protocol in self._protocols if not protocol.connection.streams), None)
+        if idle is not None:
+            del self._protocols[idle]
+            idle.connection.go_away()  # This tells the client that a call on its way was not processed.
+            idle.flush()
+            idle.abort("connection limit reached: evicted the oldest idle connection", "connections")
 
     def evict(self, is_unwanted: Callable[[Mapping[str, list[bytes]]], bool], grace: float) -> None:
         """Send GOAWAY to connections whose `auth_context` matches, and close them after `grace` seconds."""

@@ -140,6 +140,7 @@ async def _await_call(guard: KvGuard, method: Method, message: bytes, context: A
             executed="true",
         )
     if isinstance(outcome, KvnodeError):
+        del message, call  # The traceback of the abort would keep the request.
         await abort(context, outcome, trailers)
     assert isinstance(outcome, bytes)
     if trailers:

@@ -15,6 +15,7 @@ from kvnode.api.listener import Listener
 from kvnode.config.settings import Security
 from kvnode.doctor import probe
 from kvnode.doctor.probe import ProbeFailure, ProbeResult, probe_node
+from kvnode.memory_budget import MemoryBudget
 from kvnode.security.audit import Audit
 from kvnode.security.authenticator import Authenticator
 from tests.support.doctor_targets import MEMBERS, FakeNode, node_shards, serving
@@ -83,7 +84,9 @@ async def test_bootstrapping_node_reports_what_it_is_waiting_for(transport: str)
     async def introduce(request: object) -> None:
         raise AssertionError("the probe must not send a join request")
 
-    port = Listener(transport, address, Authenticator(Security(), Audit(asyncio.get_running_loop())))
+    port = Listener(
+        transport, address, Authenticator(Security(), Audit(asyncio.get_running_loop())), MemoryBudget()
+    )
     bootstrap_server = BootstrapServer(port, introduce, lambda: "n2 is no member yet")
     await port.start()
     try:

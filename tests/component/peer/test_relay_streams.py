@@ -19,6 +19,7 @@ from kvnode.api.listener import SERVER_OPTIONS
 from kvnode.api.peer_service import PeerService
 from kvnode.api.validation.malformed import DecodingServer
 from kvnode.errors import NotLeader, Unavailable
+from kvnode.memory_budget import MemoryBudget
 from kvnode.peer import grpc_transport
 from kvnode.peer.grpc_transport import GrpcTransport
 from tests.support.relay_pair import Caller, Peer
@@ -36,7 +37,7 @@ class Link(Caller):
     def __init__(self, client: str, server: str) -> None:
         self.peer = Peer("b")
         endpoint: Any = self.peer
-        self.service = PeerService(endpoint)
+        self.service = PeerService(endpoint, MemoryBudget())
         self.server = SERVERS[server](options=SERVER_OPTIONS)
         self.service.add_to(DecodingServer(self.server))
         if server == "kvwire":

@@ -26,6 +26,7 @@ from kvnode.api.listener import Listener
 from kvnode.config.settings import Config, ConfigError
 from kvnode.doctor.certificates import check_certificates
 from kvnode.doctor.target import inspect_target
+from kvnode.memory_budget import MemoryBudget
 from kvnode.process.cert_reloader import CertificateReloader
 from kvnode.security.audit import Audit
 from kvnode.security.authenticator import Authenticator
@@ -66,7 +67,7 @@ async def serving(config: Config) -> AsyncIterator[Served]:
 
     authenticator = Authenticator(config.security, Audit(asyncio.get_running_loop()))
     certificates = CertificateReloader(config, authenticator, lambda: port.reload_tls())
-    port = Listener(config.node.transport, "127.0.0.1:0", authenticator)
+    port = Listener(config.node.transport, "127.0.0.1:0", authenticator, MemoryBudget())
     handler = grpc.unary_unary_rpc_method_handler(who_am_i, access_pb2.WhoAmIRequest.FromString)
     port.interceptor.add_registered_method_handlers("kvapi.v1.Access", {"WhoAmI": handler})
     try:

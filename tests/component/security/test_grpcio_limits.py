@@ -15,11 +15,13 @@ from grpc_health.v1 import health_pb2_grpc
 
 from kvapi.v1.access_pb2 import AccessRules
 from kvnode import limits
+from kvnode.api import grpcio_limits
 from kvnode.api.health import HealthService
 from kvnode.api.listener import Listener
 from kvnode.config.settings import Security
 from kvnode.errors import Overloaded
 from kvnode.grpc_status import from_rpc_error
+from kvnode.memory_budget import SIZE_BYTES_MIN, MemoryBudget
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.security.audit import Audit
 from kvnode.security.authenticator import Authenticator
@@ -68,7 +70,7 @@ async def address(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[str]:
     authenticator = Authenticator(Security(), Audit(asyncio.get_running_loop()))
     authenticator.apply_cluster_map(ClusterMap(access=rules))
     authenticator.has_current_rules = True
-    listener = Listener("grpcio", "127.0.0.1:0", authenticator)
+    listener = Listener("grpcio", "127.0.0.1:0", authenticator, MemoryBudget())
     health_pb2_grpc.add_HealthServicer_to_server(HealthService(), listener.services)
     unary: Any = grpc.unary_unary_rpc_method_handler(echo, bytes)
     stream: Any = grpc.stream_stream_rpc_method_handler(greet)
@@ -165,3 +167,24 @@ async def test_connection_has_a_limit_on_its_streams(address: str) -> None:
     async with raw.connect(address) as peer:
         settings = await peer.take(h2.SETTINGS)
     assert h2.settings({h2.MAX_CONCURRENT_STREAMS: 1_024})[9:] in settings.payload
+
+
+async def test_small_budget_receives_few_requests_at_once_and_stalled_ones_lose_their_turn(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(grpcio_limits, "READ_TURN_MAX", 0.2)
+    memory = MemoryBudget(SIZE_BYTES_MIN)
+    authenticator = Authenticator(Security(), Audit(asyncio.get_running_loop()))
+    listener = Listener("grpcio", "127.0.0.1:0", authenticator, memory)
+    handlers: Any = {"Put": grpc.unary_unary_rpc_method_handler(echo)}
+    listener.server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("kvapi.v1.KV", handlers)])
+    try:
+        async with raw.connect(f"127.0.0.1:{await listener.start()}") as peer:
+            began = asyncio.get_running_loop().time()
+            last = 2 * memory.grpcio_reads_max + 1
+            await peer.send(*(h2.request(stream, "/kvapi.v1.KV/Put") for stream in range(1, last + 1, 2)))
+            await peer.send(h2.data(last, h2.message(b"complete"), end=True))
+            assert (await peer.answer(last)).status == 0
+            assert asyncio.get_running_loop().time() - began > 0.19
+    finally:
+        await listener.server.stop(None)

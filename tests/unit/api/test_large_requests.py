@@ -10,6 +10,7 @@ import pytest
 
 from kvnode.api.large_requests import LargeRequests
 from kvnode.errors import DeadlineExpired, KvnodeError
+from kvnode.memory_budget import MemoryBudget
 from kvnode.observability.rpc import headers_of
 from kvnode.runtime.call import Call
 
@@ -51,7 +52,7 @@ class RecordedCall(Call):
 def test_wait_behind_blocked_batches_on_a_busy_loop_is_bounded(deadline: float | None, wait_s: int) -> None:
     """Two batches start about every two seconds, and the others end with a definite error."""
     loop: Any = SteppedLoop()
-    queue = LargeRequests(loop)
+    queue = LargeRequests(loop, MemoryBudget())
     calls = [RecordedCall(deadline) for _ in range(100)]
     for call in calls:
         queue.add("user", call, 1_000, 1, partial(queue.on_batch_started, call))
@@ -64,7 +65,7 @@ def test_wait_behind_blocked_batches_on_a_busy_loop_is_bounded(deadline: float |
 
 def test_sender_who_fills_the_queue_leaves_a_reserve() -> None:
     loop: Any = SteppedLoop()
-    queue = LargeRequests(loop)
+    queue = LargeRequests(loop, MemoryBudget())
 
     def accepted(sender: str, weight: int) -> int:
         return sum(

@@ -35,7 +35,7 @@ class RecordingHandler:
             self.handled.append(request)
         return "answer"
 
-    def open_relay(self, peer: str, send: object, end: object) -> Any:
+    def open_relay(self, peer: str, send: object, end: object, is_congested: object = None) -> Any:
         """Fail, because test_faulty_relay.py covers relay streams."""
         raise NotImplementedError
 

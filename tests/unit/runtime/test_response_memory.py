@@ -9,6 +9,7 @@ import pytest
 
 from kvnode import limits
 from kvnode.errors import Overloaded
+from kvnode.memory_budget import MemoryBudget
 from kvnode.runtime import response_memory
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.response_memory import Claim, ResponseMemory, StreamClaim
@@ -18,7 +19,7 @@ LARGE = LIMIT // 4
 
 
 def pool() -> ResponseMemory:
-    return ResponseMemory(asyncio.get_running_loop())
+    return ResponseMemory(asyncio.get_running_loop(), MemoryBudget())
 
 
 def within(seconds: float) -> RequestContext:

@@ -14,6 +14,7 @@ from kvnode.api.admission import IN_FLIGHT_LIMIT_MIN, WAIT_S_MAX, WINDOW, Admiss
 from kvnode.api.client_calls import WireCall
 from kvnode.api.kv_service import STARTS_PER_ITERATION
 from kvnode.errors import Corrupt, InvalidRequest, KvnodeError, OutcomeUnknown, Overloaded
+from kvnode.memory_budget import MemoryBudget
 from kvnode.node import Node
 from kvnode.protocol.raft import leader as raft_leader
 from kvnode.routing import coroutines
@@ -280,7 +281,7 @@ async def test_peer_is_not_shed_after_a_rejected_request(nodes: InMemoryCluster)
 
 def test_admission_rejects_requests_that_cannot_complete_in_time() -> None:
     """The limit is the number of requests that complete in `WAIT_S_MAX`, but never below a minimum."""
-    overload = AdmissionController("n1", lambda: 1)
+    overload = AdmissionController("n1", lambda: 1, MemoryBudget())
     for _ in range(IN_FLIGHT_LIMIT_MIN):
         assert not overload.should_reject(0.0)
         overload.begin()

@@ -103,7 +103,7 @@ class Caller:
         body = json.dumps(request).encode()
         fields = "".join(f"{name}: {value}\r\n" for name, value in self.metadata)
         head = f"POST /v3/{path} HTTP/1.1\r\nHost: x\r\n{fields}Content-Length: {len(body)}\r\n\r\n".encode()
-        server = HttpServer(self._backend.loop, Gateway(self._backend).serve)
+        server = HttpServer(self._backend.loop, Gateway(self._backend).serve, self._backend.memory)
         client: Client = self._group.run(Client, server, head + body)
         client.connection.peer = self.address  # Without TLS, only a local client may send a token.
         return client

@@ -17,6 +17,7 @@ from kvnode.api import large_requests
 from kvnode.api.methods import METHODS
 from kvnode.codec.messages import KeyspaceChanges, KeyspaceRequest
 from kvnode.etcd import encoding, handlers
+from kvnode.memory_budget import MemoryBudget
 from kvnode.observability.rpc import headers_of
 from kvnode.runtime import flusher
 from kvnode.runtime.call import Call
@@ -347,7 +348,9 @@ async def test_only_the_pure_build_uses_the_smaller_window(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(large_requests, "WINDOW_OPERATIONS_INTERPRETED", 1_000)
-    cluster.node("n1").kv.large_requests = large_requests.LargeRequests(asyncio.get_running_loop())
+    cluster.node("n1").kv.large_requests = large_requests.LargeRequests(
+        asyncio.get_running_loop(), MemoryBudget()
+    )
     batches = Batches(cluster)
     batches.send("flood", count=3, operations=1_000, duration=1)
     await asyncio.sleep(0.2)

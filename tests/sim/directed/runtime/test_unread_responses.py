@@ -15,6 +15,7 @@ from kvnode.api.client_calls import GrpcioSender
 from kvnode.codec.messages import KeyspaceChanges, KeyspaceRequest
 from kvnode.errors import Overloaded
 from kvnode.etcd import watcher
+from kvnode.memory_budget import MemoryBudget
 from kvnode.runtime.response_memory import ANONYMOUS_CONNECTIONS_MAX, Claim, ResponseMemory, StreamClaim
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.etcd.caller import create
@@ -239,7 +240,7 @@ async def test_stream_that_can_send_fetches_each_batch_once_beside_stalled_strea
 
 async def test_batches_of_a_stream_on_grpcio_are_bounded_and_reserve_no_room() -> None:
     """Such a stream never counts as blocked, and would not use room that it was granted while stalled."""
-    memory = ResponseMemory(asyncio.get_running_loop())
+    memory = ResponseMemory(asyncio.get_running_loop(), MemoryBudget())
     claim = StreamClaim(memory, "", "client", GrpcioSender(Mock()), lambda: None)
     count_max = 2 * limits.REMOTE_WATCH_BATCHES_MAX
     assert sum(claim.hold_batch() for _ in range(2 * count_max)) == count_max

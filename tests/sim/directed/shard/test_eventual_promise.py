@@ -12,7 +12,17 @@ import grpc
 import pytest
 
 from kvapi.v1 import kv_pb2
-from kvclient import AsyncClient, AsyncOptimisticTransaction, AsyncSession, Delete, Increment, KvError, Put, SessionInvalid, Unavailable
+from kvclient import (
+    AsyncClient,
+    AsyncOptimisticTransaction,
+    AsyncSession,
+    Delete,
+    Increment,
+    KvError,
+    Put,
+    SessionInvalid,
+    Unavailable,
+)
 from kvnode import limits
 from kvnode.config.settings import Eventual
 from kvnode.shard.rows import Rows

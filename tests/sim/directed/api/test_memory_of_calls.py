@@ -1,0 +1,91 @@
+"""Tests that requests, responses and watches stay within a small memory budget (invariant 15)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import patch
+
+import grpc
+import pytest
+
+from kvapi.v1 import kv_pb2
+from kvclient import AsyncClient
+from kvnode.environment import Environment
+from kvnode.errors import Overloaded
+from kvnode.memory_budget import MIB, SIZE_BYTES_MIN
+from kvnode.runtime.response_memory import Claim
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.directed.etcd.caller import EtcdError, create
+
+
+@pytest.fixture(autouse=True)
+def _smallest_budget() -> Iterator[None]:
+    with patch("tests.sim.machine.Environment", partial(Environment, memory_bytes=SIZE_BYTES_MIN)):
+        yield
+
+
+@pytest.mark.parametrize("node", ["n1", "n2"], ids=["leader", "follower"])
+@on_simulated_cluster()
+async def test_large_requests_above_the_budget_are_rejected_until_earlier_ones_end(
+    cluster: SimulatedCluster, kv: AsyncClient, node: str
+) -> None:
+    stub = cluster.stub(node)
+    put = kv_pb2.PutRequest(key=b"k", value=bytes(MIB), consistency=kv_pb2.CONSISTENCY_STRONG)
+    cluster.cut_off("n1")
+    admitted = [asyncio.ensure_future(stub.Put(put, timeout=0.5)) for _ in range(4)]
+    await cluster.until(lambda: cluster.node(node).kv.in_flight == len(admitted))
+    with pytest.raises(grpc.RpcError, match=r"node\.memory_bytes"):
+        await stub.Put(put, timeout=0.5)
+    await stub.Get(kv_pb2.GetRequest(key=b"small", consistency=kv_pb2.CONSISTENCY_EVENTUAL), timeout=0.1)
+    await asyncio.gather(*admitted, return_exceptions=True)
+    await cluster.until(lambda: cluster.node(node).kv.admission.has_memory_for(""), within=1.0)
+
+
+@on_simulated_cluster(nodes=1)
+async def test_reserves_for_unread_responses_end_at_the_budget(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    node = cluster.node("n1")
+    for user in map(str, range(100)):
+        Claim(node.kv.responses, user, user).grow(MIB)
+    assert node.kv.responses.total <= node.core.memory.responses_with_reserves_bytes + MIB
+
+
+@on_simulated_cluster(nodes=1)
+async def test_watches_are_limited_by_the_budget(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    watches = cluster.node("n1").serving.watches
+    watches.check_limits(800, 0, "")
+    with pytest.raises(Overloaded):
+        watches.check_limits(2_000, 0, "")
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster(nodes=1)
+async def test_large_reads_of_a_keyspace_wait_without_holding_memory(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    etcd = await create(cluster)
+    for key in (b"a", b"b", b"c"):
+        await etcd.put(key, bytes(MIB))
+    # Computation takes no virtual time, so the reads overlap only if each slice is delayed.
+    service: Any = cluster.node("n1").kv
+    large_reads = service._keyspaces.__self__._large_reads
+    large_reads._next_slice._loop = SimpleNamespace(call_soon=partial(cluster.loop.call_later, 0.01))
+    lists = [asyncio.ensure_future(etcd.list()) for _ in range(12)]
+    await cluster.until(lambda: service.in_flight == len(lists))
+    assert sum(read.size_bytes for read in large_reads._queue) < 7 * MIB
+    assert [len(response.kvs) for response in await asyncio.gather(*lists)] == [3] * len(lists)
+
+
+@pytest.mark.slow
+@on_simulated_cluster(nodes=1)
+async def test_range_above_the_budget_names_the_setting(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    etcd = await create(cluster)
+    for number in range(23):
+        await etcd.put(b"%d" % number, bytes(MIB))
+    with pytest.raises(EtcdError, match=r"node\.memory_bytes"):
+        await etcd.list()
