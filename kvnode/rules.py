@@ -11,7 +11,7 @@ from kvcommon import keyspaces
 
 WAL_FORMAT: Final = 2
 """The layout of `storage.frame`. A directory with another one is refused instead of being called corrupt."""
-FROZEN_LOGS_CHECKSUM: Final = 0x065A4443
+FROZEN_LOGS_CHECKSUM: Final = 0x6CD20E28
 """The CRC-32 of the newest `effects.txt` in tests/frozen/. It stands for the rules that are not constants."""
 
 # ---- keys and time -----------------------------------------------------------------------------------------

@@ -5550,6 +5550,7 @@ class CollectCommand(protobuf.Message):
     __slots__ = (
         "committed",
         "discard_quarantined",
+        "forced",
         "forget",
         "horizon",
         "limit",
@@ -5569,6 +5570,7 @@ class CollectCommand(protobuf.Message):
         discard_quarantined: int = 0,
         sessions_bytes_max: int | None = None,
         outcomes_bytes_max: int | None = None,
+        forced: int | None = None,
     ) -> None:
         self.horizon = horizon
         self.responses = responses
@@ -5578,6 +5580,7 @@ class CollectCommand(protobuf.Message):
         self.discard_quarantined = discard_quarantined
         self.sessions_bytes_max = sessions_bytes_max
         self.outcomes_bytes_max = outcomes_bytes_max
+        self.forced = forced
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -5597,6 +5600,8 @@ class CollectCommand(protobuf.Message):
             protobuf.write_uint64(out, 7, self.sessions_bytes_max)
         if self.outcomes_bytes_max is not None:
             protobuf.write_uint64(out, 8, self.outcomes_bytes_max)
+        if self.forced is not None:
+            protobuf.write_uint64(out, 9, self.forced)
         return out.getvalue()
 
     @staticmethod
@@ -5630,6 +5635,8 @@ class CollectCommand(protobuf.Message):
                 decoded.sessions_bytes_max = reader.uint64()
             elif tag == 64:
                 decoded.outcomes_bytes_max = reader.uint64()
+            elif tag == 72:
+                decoded.forced = reader.uint64()
             else:
                 raise UnusualEncoding
         reader.leave(end)

@@ -21,7 +21,7 @@ from kvnode.errors import (
     OutcomeUnknown,
     Overloaded,
 )
-from kvnode.observability.stages import ACK_WAIT, READ_INDEX, REPLY, SESSION_WAIT
+from kvnode.observability.stages import ACK_WAIT, ADMISSION, LEADER_WAIT, READ_INDEX, REPLY, SESSION_WAIT
 from kvnode.routing import session
 from kvnode.routing.proposer import Proposer
 from kvnode.routing.read_index import ReadIndexes
@@ -257,6 +257,16 @@ class LocalReplicas(Subsystem):
                     self._loop.create_future(), min(until, wake_at), [replica.waiters], register
                 )
         context.timeline.enter(REPLY)
+
+    async def wait_for_first_leader(self, replica: Replica, context: RequestContext) -> None:
+        """Wait until a restarted replica has heard a leader, for at most half of the request's time."""
+        until = min(replica.awaits_leader_until, (self._loop.time() + context.deadline) / 2)
+        context.timeline.enter(LEADER_WAIT)
+        while replica.awaits_leader_until and self._loop.time() < until:
+            await wait_for_change(
+                self._loop.create_future(), until, [replica.waiters], ShardWaiters.for_leader
+            )
+        context.timeline.enter(ADMISSION)
 
     # ---- response metadata ---------------------------------------------------------------------------------
 

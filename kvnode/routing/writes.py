@@ -373,6 +373,7 @@ class EventualWrite(Operation[bytes]):
         super().__init__(services, context)
         self._request = request
         self.is_write = True
+        self._has_waited = False
 
     def advance(self) -> None:
         """Accept the write on the local replica, or forward it."""
@@ -400,6 +401,10 @@ class EventualWrite(Operation[bytes]):
         if self.services.prefetcher.is_cold and self.waits_for_disk({shard: [DATA + request.key]}):
             return
         replica = plan.replica
+        if replica.awaits_leader_until and not self._has_waited:
+            self._has_waited = True
+            self.wait(partial(self.services.local.wait_for_first_leader, replica, self.context))
+            return
         seen = session.seen_by(request.session, request.seen, shard, self.services.shard_map.generation)
         if isinstance(request, IncrementRequest):
             number_of(request.key, replica.machine.rows.version(request.key))  # This raises `NotANumber`.

@@ -107,9 +107,9 @@ class ShardGc(Subsystem):
             self._retention.observe(replica, self._driver.time())
 
     def _collect_tombstones(self, replica: Replica, count_max: int) -> None:
-        forget = self._retention.forgettable(replica, count_max, self._driver.time())
+        forget, forced = self._retention.forgettable(replica, count_max, self._driver.time())
         self._forgetting[replica.shard] = replica.machine.rows.archive.end_of_oldest(1, forget) > 0
-        if not replica.maybe_collect(forget, count_max):
+        if not replica.maybe_collect(forget, count_max, forced):
             for name in self._retention.usage(replica).awaited:
                 leader.poll(replica.raft, name)
 

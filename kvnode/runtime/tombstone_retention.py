@@ -39,8 +39,6 @@ class _ShardState:
         """The applied index at earlier monotonic times. A restart can only lengthen the retention."""
         self.usage = Usage()
         self.logged_ratio = 0.0
-        self.forced: Index = 0
-        """The index up to which a limit has made this node forget tombstones."""
         self.quarantined_total = quarantined_total
 
 
@@ -80,8 +78,8 @@ class TombstoneRetention:
             )
         state.quarantined_total = quarantine.total
 
-    def forgettable(self, replica: Replica, count_max: int, now: Seconds) -> Index:
-        """Return the index up to which a leader may forget tombstones, and update the shard's `usage`.
+    def forgettable(self, replica: Replica, count_max: int, now: Seconds) -> tuple[Index, Index]:
+        """Return the fields `forget` and `forced` of a leader's `CollectCommand`, and update the `usage`.
 
         Raises:
             CorruptRow: The archive's index is corrupt.
@@ -93,6 +91,7 @@ class TombstoneRetention:
         floor = min(floors.values())
         oldest = archive.end_of_oldest(1, replica.applied)
         ratio = 0.0
+        forced = archive.forced
         if oldest > floor:
             retention = self._settings.tombstone_retention_s
             size_bytes_max = self._size_bytes_max(replica)
@@ -100,17 +99,15 @@ class TombstoneRetention:
             ratio = max(age / retention, archive.size_bytes / size_bytes_max)
             if age >= retention:
                 expired = max(index for at, index in state.samples if now - at >= retention)
-                state.forced = max(state.forced, archive.end_of_oldest(count_max, expired))
+                forced = max(forced, archive.end_of_oldest(count_max, expired))
             if archive.size_bytes > size_bytes_max:
                 excess = archive.count - archive.count * size_bytes_max // archive.size_bytes
-                state.forced = max(
-                    state.forced, archive.end_of_oldest(min(excess, count_max), replica.applied)
-                )
-        awaited = tuple(sorted(name for name, index in floors.items() if index < max(oldest, state.forced)))
+                forced = max(forced, archive.end_of_oldest(min(excess, count_max), replica.applied))
+        awaited = tuple(sorted(name for name, index in floors.items() if index < max(oldest, forced)))
         if not awaited:
-            state.forced = 0
-        self._report(replica.shard, state, Usage(1.0 if state.forced > floor else ratio, awaited))
-        return max(floor, state.forced)
+            forced = 0
+        self._report(replica.shard, state, Usage(1.0 if forced > floor else ratio, awaited))
+        return max(floor, forced), forced
 
     def _size_bytes_max(self, replica: Replica) -> int:
         share_bytes = self._settings.tombstone_size_bytes_max // len(self._replicas)

@@ -68,15 +68,16 @@ def floors(
 
 
 def due(
-    raft: Raft, machine: StateMachine, holder: PendingWrites, forget: Index, count_max: int
+    raft: Raft, machine: StateMachine, holder: PendingWrites, forget: Index, count_max: int, forced: Index
 ) -> list[Command]:
     """Return the commands to propose, without timestamps. They forget tombstones up to the index `forget`."""
     commands: list[Command] = []
     rows = machine.rows
     forget = max(forget, rows.archive.forgotten)
-    if rows.tombstones or rows.archive.end_of_oldest(1, forget):
+    if rows.tombstones or rows.archive.end_of_oldest(1, forget) or forced < rows.archive.forced:
         horizon = rows.oldest_tombstones(count_max, machine.announced)
         collect = CollectCommand(horizon=horizon, forget=forget, limit=count_max, committed=machine.applied)
+        collect.forced = None if forced == rows.archive.forced else forced
         commands.append(Command(collect=collect))
     oldest_pending = [Origin(holder.me.node, holder.oldest_pending_incarnation())]
     oldest_pending += [

@@ -139,6 +139,11 @@ class Replica:
         )
         self._known_commit = gc.announced_in(log, self.applied)
         """An index that is known to be committed, although this replica may lack its entry."""
+        self.awaits_leader_until: Seconds = now + settings.election_timeout_min if hard_state.term else 0.0
+        """After a restart, eventual writes wait this long for a leader's commit index. It is 0 afterwards.
+
+        They would otherwise count as older than everything that happened while the node was down.
+        """
         self.monotonic = monotonic
         self.lease_time_estimate = LeaseTimeEstimate(
             self.applied, self.machine.expiry.lease_time_ms, now, settings.clock_drift_max
@@ -578,11 +583,13 @@ class Replica:
         """On the leader, return the result of `gc.floors`."""
         return gc.floors(self.raft, self.machine, self.pending_writes, others)
 
-    def maybe_collect(self, forget: Index, count_max: int = limits.GC_TOMBSTONES_MAX) -> bool:
+    def maybe_collect(
+        self, forget: Index, count_max: int = limits.GC_TOMBSTONES_MAX, forced: Index = 0
+    ) -> bool:
         """On the leader, propose what `gc.due` returns. Return True if there was anything."""
         if not (self.takes_proposals and leader.has_committed_in_term(self.raft)):
             return False
-        commands = gc.due(self.raft, self.machine, self.pending_writes, forget, count_max)
+        commands = gc.due(self.raft, self.machine, self.pending_writes, forget, count_max, forced)
         for command in commands:
             command.hlc = self.clock()
             leader.propose(self.raft, [command.encode()])
@@ -756,6 +763,8 @@ class Replica:
         result.unplaced_life = self.pending_writes.oldest_pending_incarnation()
 
     def _on_role_change(self, now: Seconds) -> None:
+        if self.awaits_leader_until and (self.raft.leader or now >= self.awaits_leader_until):
+            self.awaits_leader_until = 0.0
         view = (self.raft.leader, self.raft.term, self.raft.transfer is not None)
         if released := self.waiters.released_by_leader(view):
             self._replies.extend(released)

@@ -247,6 +247,8 @@ class RowWriter:
         rows = self._rows
         budget = Budget(rows.meter, rules.STEP_WORK_MAX)
         rows.archive.forget(command.forget, command.limit, Budget(rows.meter, rules.STEP_WORK_MAX // 2))
+        if command.forced is not None:
+            rows.archive.forced = min(command.forced, rows.archive.forgotten)
         place: Index = 0
         for row_key, _ in list(islice(rows.tombstone_rows(horizon), rules.STEP_WORK_MAX + 1)):
             if budget.left < 0:  # The next entry continues at this threshold.

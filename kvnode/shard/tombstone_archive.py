@@ -24,7 +24,7 @@ from kvnode.shard.row_layout import ARCHIVE_COUNTERS, ARCHIVE_INDEX, ARCHIVED
 from kvnode.shard.version import Version, decode_version, row_of
 from kvnode.types import Index
 
-ARCHIVE_FIELDS: Final = struct.Struct(">QQQQ")
+ARCHIVE_FIELDS: Final = struct.Struct(">QQQQQ")
 """The counters. The lengths of the archived prefixes follow them, in two bytes each."""
 _U64: Final = struct.Struct(">Q")
 
@@ -71,11 +71,15 @@ class TombstoneArchive:
         self.count: int = fields[2]
         self.size_bytes: int = fields[3]
         """The approximate disk space of the rows."""
+        self.forced: Index = fields[4]
+        """See `CollectCommand.forced`. It lets the next leader continue the warning."""
 
     def before_freeze(self) -> None:
         """Write the counters to the table. A shard that has never collected a tombstone writes nothing."""
         if self.forgotten or self.count:
-            fields = ARCHIVE_FIELDS.pack(self.forgotten, self._removed, self.count, self.size_bytes)
+            fields = ARCHIVE_FIELDS.pack(
+                self.forgotten, self._removed, self.count, self.size_bytes, self.forced
+            )
             self._table.put(
                 ARCHIVE_COUNTERS, fields + b"".join([size.to_bytes(2, "big") for size in self._prefix_sizes])
             )

@@ -215,7 +215,7 @@ class Space:
         """Return True if the responses stored for retries keep the shard full, or a snapshot too large."""
         if not self.is_restricted:
             return False
-        voters = [name for name in replica.raft.voters if self._is_reachable(name)]
+        voters = [name for name in replica.raft.voters if not self._detector.is_silent(name)]
         stuck = [self.peers.reports[name].allowance_bytes for name in voters if self.peers.is_stuck(name)]
         if not stuck and self.majority_has_room(replica):
             return False

@@ -228,7 +228,10 @@ def archive(log: Recorder) -> None:
     log.do(delete={"key": b"twice"})
     log.do("of an archived key", collect={"horizon": log.machine.applied})
     for limit in (1, 9):
-        log.do(f"of up to {limit} archived keys", collect={"forget": log.machine.applied, "limit": limit})
+        log.do(
+            f"of up to {limit} archived keys",
+            collect={"forget": log.machine.applied, "limit": limit, "forced": limit},
+        )
         log.do(f"of up to {limit} quarantined writes", collect={"discard_quarantined": limit})
     base = log.machine.applied
     for node in "fg":

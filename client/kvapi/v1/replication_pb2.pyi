@@ -303,7 +303,7 @@ class SequenceCommand(_message.Message):
     def __init__(self, writes: _Optional[_Iterable[_Union[EventualWrite, _Mapping]]] = ...) -> None: ...
 
 class CollectCommand(_message.Message):
-    __slots__ = ("horizon", "responses", "forget", "limit", "committed", "discard_quarantined", "sessions_bytes_max", "outcomes_bytes_max")
+    __slots__ = ("horizon", "responses", "forget", "limit", "committed", "discard_quarantined", "sessions_bytes_max", "outcomes_bytes_max", "forced")
     HORIZON_FIELD_NUMBER: _ClassVar[int]
     RESPONSES_FIELD_NUMBER: _ClassVar[int]
     FORGET_FIELD_NUMBER: _ClassVar[int]
@@ -312,6 +312,7 @@ class CollectCommand(_message.Message):
     DISCARD_QUARANTINED_FIELD_NUMBER: _ClassVar[int]
     SESSIONS_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
     OUTCOMES_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
+    FORCED_FIELD_NUMBER: _ClassVar[int]
     horizon: int
     responses: bool
     forget: int
@@ -320,7 +321,8 @@ class CollectCommand(_message.Message):
     discard_quarantined: int
     sessions_bytes_max: int
     outcomes_bytes_max: int
-    def __init__(self, horizon: _Optional[int] = ..., responses: bool = ..., forget: _Optional[int] = ..., limit: _Optional[int] = ..., committed: _Optional[int] = ..., discard_quarantined: _Optional[int] = ..., sessions_bytes_max: _Optional[int] = ..., outcomes_bytes_max: _Optional[int] = ...) -> None: ...
+    forced: int
+    def __init__(self, horizon: _Optional[int] = ..., responses: bool = ..., forget: _Optional[int] = ..., limit: _Optional[int] = ..., committed: _Optional[int] = ..., discard_quarantined: _Optional[int] = ..., sessions_bytes_max: _Optional[int] = ..., outcomes_bytes_max: _Optional[int] = ..., forced: _Optional[int] = ...) -> None: ...
 
 class RetireCommand(_message.Message):
     __slots__ = ("node", "incarnation")

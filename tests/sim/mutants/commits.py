@@ -221,7 +221,7 @@ MUTANTS = (
         (
             Change(
                 TRANSACTIONS,
-                "            self.horizon = max(self.horizon, forgotten.start)\n",
+                "        self.horizon = max(self.horizon, forgotten.start)\n",
                 "",
             ),
             # Lower the limit so that outcomes are evicted during a short run.

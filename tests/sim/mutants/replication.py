@@ -32,7 +32,11 @@ MUTANTS = (
         "own-log-not-durable",
         "A leader counts its own entries towards the quorum before they are durable.",
         ("disks", "crashes", "mixed"),
-        (Change(LEADER, "quorum_value(r, r.log.stable, ", "quorum_value(r, r.log.last_index, "),),
+        (
+            Change(
+                LEADER, "index = quorum_value(r, r.log.stable, ", "index = quorum_value(r, r.log.last_index, "
+            ),
+        ),
     ),
     Mutant(
         "applied-before-durable-here",

@@ -16,7 +16,7 @@ MUTANTS = (
         (
             Change(
                 SESSIONS,
-                'use a new id")\n        return result\n',
+                'use a new id")\n',
                 'use a new id")\n        return None\n',
             ),
         ),

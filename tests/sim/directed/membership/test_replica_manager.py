@@ -39,7 +39,7 @@ async def test_readded_replica_does_not_reuse_a_sequence_number(
     for _ in range(2):  # The second pass removes a replica that has not yet learned its last sequence number.
         replica_manager.remove_replica(0)
         await cluster.until(lambda: 0 in node.replicas or replica_manager.add_replica(0, ("n1", "n2", "n3")))
-        node.core.replica_set.maybe_serve(node.replicas[0])
+        node.core.replica_set.serving[0] = node.replicas[0]  # As if it had caught up with its floor.
         with pytest.raises(Unavailable, match="has moved back"):
             await dispatch(node.kv, put, context)
     node.replicas[0].pending_writes.on_sequenced(node.me, 1)
@@ -198,7 +198,7 @@ async def test_eventual_write_reports_the_acks_that_its_readded_replica_received
     cluster.cut_off("n3")
     replica_manager.remove_replica(0)
     await cluster.until(lambda: 0 in node.replicas or replica_manager.add_replica(0, ("n1", "n2", "n3")))
-    node.core.replica_set.maybe_serve(node.replicas[0])
+    node.core.replica_set.serving[0] = node.replicas[0]  # As if it had caught up with its floor.
     node.replicas[0].pending_writes.on_sequenced(node.me, 1)
     assert not waiting.done()
     cluster.network.heal()

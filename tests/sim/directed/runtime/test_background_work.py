@@ -53,7 +53,7 @@ async def test_writes_slow_down_evenly_while_the_flushes_fall_behind(
     monkeypatch.setattr(flusher, "PAUSE_SIZE_BYTES_MIN", 4 << 20)
     for name in cluster.nodes:
         node = cluster.node(name)
-        node.storage.flusher.memtable_size_bytes = 1 << 20
+        node.storage.flusher.memtable_size_bytes_max = 1 << 20
         worker = node.core.env.store_worker
 
         async def slowly(*call: Any, submit: Any = worker.submit) -> Any:
@@ -123,7 +123,7 @@ async def test_flush_with_space_for_one_shard_keeps_the_other_in_memtable_and_wa
     written = {b"key/%d" % number: bytes(2_000) for number in range(50)}
     await kv.put_many(written)
     node = cluster.node("n1")
-    node.storage.flusher.memtable_size_bytes = 256 * 1024
+    node.storage.flusher.memtable_size_bytes_max = 256 * 1024
     commit = node.env.store.commit
 
     def commit_only_shard_0(rows: Any) -> None:

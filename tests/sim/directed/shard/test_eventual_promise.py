@@ -620,3 +620,41 @@ async def test_transaction_that_writes_nothing_does_not_miss_a_stranded_write(
         cluster.loop.call_later(2, cluster.network.heal)
         await reader.run_in_transaction(check_out, timeout=20)
         assert await healed(cluster, other) == {"cart": "book", "order": "book"}
+
+
+async def exhaust_memory_of_deletions(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """Delete keys until the leader n1 has forgotten a deletion that an absent member has not seen."""
+    cluster.node("n1").storage.tombstone_retention._settings = Eventual(tombstone_retention_s=2)
+    await kv.delete("other")
+    await cluster.until(lambda: rows_of(cluster).archive.forgotten)
+    await asyncio.sleep(1)
+
+
+@on_simulated_cluster()
+async def test_new_leader_reports_an_exhausted_memory_until_the_member_returns(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    cluster.cut_off("n3")
+    await exhaust_memory_of_deletions(cluster, kv)
+    await restart(cluster, "n1")
+    await asyncio.sleep(5)
+    node = cluster.node(cluster.leader().name)
+    retention = node.storage.tombstone_retention
+    assert retention.usage(node.replicas[0]) == (1.0, ("n3",))
+    await healed(cluster, kv)
+    await cluster.until(lambda: not node.replicas[0].machine.rows.archive.forced)
+    assert retention.usage(node.replicas[0]) == (0.0, ())
+
+
+@on_simulated_cluster()
+async def test_first_write_at_a_restarted_node_is_not_quarantined(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The write is new, although all that its node knows is older than the forgotten deletions."""
+    cluster.nodes["n3"].kill("the test")
+    await exhaust_memory_of_deletions(cluster, kv)
+    cluster.cut_off("n3")
+    cluster.nodes["n3"].start()
+    cluster.loop.call_later(0.2, cluster.network.heal)
+    await put_at(cluster, "n3", "new")
+    assert await healed(cluster, kv) == {"new": "site"}

@@ -24,7 +24,7 @@ async def test_follower_applies_a_backlog_of_small_deletes_with_large_history_in
 ) -> None:
     follower = cluster.nodes["n3"]
     follower.limit_disk(DISK_SIZE_BYTES)
-    cluster.node("n3").storage.flusher.memtable_size_bytes = 256 * KIB
+    cluster.node("n3").storage.flusher.memtable_size_bytes_max = 256 * KIB
     cluster.node("n1").storage.flusher._entries_retained = 10_000
     etcd = await create(cluster)
     keys = [b"%02d" % number for number in range(22)]
