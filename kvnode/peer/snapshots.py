@@ -255,10 +255,11 @@ class Snapshots:
         async for data in chunks:
             if not (replica.is_leader and replica.raft.term == term):
                 return
+            request = _request(replica.shard, term, header, offset, data)
+            request.others_index = leader.committed_without(replica.raft, to, self.driver.loop.time())
             if previous is not None:
                 yield previous
-            previous = _request(replica.shard, term, header, offset, data)
-            previous.others_index = leader.committed_without(replica.raft, to, self.driver.loop.time())
+            previous = request
             offset += len(data)
         last = previous if previous is not None else _request(replica.shard, term, header, 0, b"")
         last.done = True

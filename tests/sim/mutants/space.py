@@ -22,6 +22,18 @@ MUTANTS = (
         (Change("kvnode.shard.replica", "is_shortened = self._shorten(append)", "is_shortened = False"),),
     ),
     Mutant(
+        "needed-replica-discarded",
+        "A follower without room for a snapshot discards a log that only its leader shares.",
+        ("space",),
+        (Change("kvnode.protocol.raft.follower", "or index <= others_index", "or True"),),
+    ),
+    Mutant(
+        "empty-replica-serves",
+        "A replica that replaces a discarded one serves reads before it has its data.",
+        ("space",),
+        (Change("kvnode.membership.replica_manager", "replica.applied) >= replica.raft.floor:", "0):"),),
+    ),
+    Mutant(
         "full-store-rejects-deletes",
         "A delete counts as a write that adds data.",
         ("space",),

@@ -231,10 +231,11 @@ def test_response_that_does_not_fit_is_sent_once_and_not_stored(m: KeyspaceMachi
 
 
 def test_stored_responses_count_until_they_are_flushed_and_can_be_discarded(m: KeyspaceMachine) -> None:
-    pop(m, 0)
-    assert m.clients.unflushed_bytes == m.clients.response_bytes > len(VALUE)
     m.restart()
-    assert m.clients.unflushed_bytes == 0 < m.clients.response_bytes
+    pop(m, 0)
+    assert m.table.size_bytes > m.clients.response_bytes > len(VALUE)
+    m.restart()
+    assert m.table.size_bytes + m.clients.unflushed_bytes == 0 < m.clients.response_bytes
     m.do(Command(collect=replication_pb2.CollectCommand(responses=True)))
     m.restart()
     assert m.clients.response_bytes == 0
