@@ -89,7 +89,7 @@ from kvnode.runtime.tombstone_retention import TombstoneRetention
 from kvnode.runtime.wal_replay import PEERS_RECORD, Identity, Recovered, replay
 from kvnode.runtime.work_queue import WorkQueue
 from kvnode.space.accounting import Space
-from kvnode.space.capacity import Layout, check_new_directory, directory_size, layout_of
+from kvnode.space.capacity import Layout, check_new_directory, layout_beside_data
 from kvnode.storage import data_format
 from kvnode.storage.records import NodeRecord
 from kvnode.storage.wal import Wal
@@ -135,7 +135,7 @@ def recover(
     """
     usage = env.disk.usage()
     memory = config.node.memory_budget(env.memory_bytes)
-    layout = layout_of(config.storage, directory_size(usage)[0], memory.log_bytes)
+    layout = layout_beside_data(config.storage, usage, memory.log_bytes)
     check_new_directory(usage, layout, str(config.node.data_dir))
     wal = Wal(env.disk, layout.segment_bytes, layout.wal_bytes, env.stage_clock)
     recovered = replay(env.watch_replay(wal.recover()))
@@ -272,6 +272,7 @@ def build_storage(
         status=NodeStatus(
             replica_set.serving,
             replica_set.stored,
+            replica_set.is_rebuilding,
             env.store,
             driver,
             space,

@@ -49,7 +49,7 @@ from kvnode.config.sources import (
 )
 from kvnode.limits import ACKS_MAX, NODES_MAX, SHARDS_MAX
 from kvnode.memory_budget import SIZE_BYTES_MIN, MemoryBudget
-from kvnode.space.capacity import explain_minimum, layout_of
+from kvnode.space.capacity import LOG_SIZE_BYTES_MIN, explain_minimum, layout_of
 
 __all__ = ["Cluster", "Config", "ConfigError", "Node"]
 
@@ -859,7 +859,10 @@ def _check_sizes(config: Config) -> Iterator[tuple[str, str]]:
     if 0 < storage.quota_bytes < layout.directory_bytes_min:
         rule = f"0 or at least {explain_minimum(layout)}, or raise the quota"
         yield "storage.quota_bytes", f"is {storage.quota_bytes}, but must be {rule}"
-    if 0 < storage.log_size_bytes < 64 * KIB or layout.store_bytes_min > storage.store_size_bytes_max:
+    if (
+        0 < storage.log_size_bytes < LOG_SIZE_BYTES_MIN
+        or layout.store_bytes_min > storage.store_size_bytes_max
+    ):
         rule = "0, or between 64 KiB and an eighth of store_size_bytes_max"
         yield "storage.log_size_bytes", f"is {storage.log_size_bytes}, but must be {rule}"
     if storage.store_size_bytes_max < 2 * storage.memtable_size_bytes:

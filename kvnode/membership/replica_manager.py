@@ -163,6 +163,13 @@ class ReplicaSet:
             if (replica.machine.applied_term, replica.applied) >= replica.raft.floor:
                 self.serving[shard] = replica
 
+    def is_rebuilding(self) -> bool:
+        """Return True if the node has discarded a replica that clients expect, and has not replaced it."""
+        return any(
+            shard not in self.serving and self._me.node in self._map.replicas[shard]
+            for shard in (*self.floors, *self.stored)
+        )
+
     @property
     def is_empty(self) -> bool:
         """True if no replica is left, including replicas that are still handing off writes."""

@@ -486,7 +486,7 @@ class Heartbeats:
                 has_news = lead.term != raft.term or sender != raft.leader or lead.commit > raft.commit
                 accepted = replica.on_heartbeat(sender, lead, heard_after, now)
                 ack = ShardAck(shard=lead.shard, term=raft.term, accepted=accepted)
-                ack.has_lost_log = raft.log.last_index == 0 < lead.match
+                ack.has_lost_log = follower.has_discarded(raft, lead.match)
                 response.acks.append(ack)
                 if has_news or request.progress is not None:
                     self._driver.wake(lead.shard)

@@ -166,7 +166,7 @@ class Snapshots:
         success = False
         began = self.driver.loop.time()
         progress = replica.raft.progress.get(to)
-        is_urgent = progress is not None and progress.match == self._delivered_index.get((to, shard))
+        is_urgent = progress is not None and _follows(self._delivered_index.get((to, shard)), progress.match)
         if (to, shard) not in self._logged_errors:  # Retries to a peer that is down would flood the log.
             reason = reason or (progress.snapshot_reason if progress else "")
             logger.info("snapshot started", shard=shard, to=to, reason=reason)
@@ -256,7 +256,7 @@ class Snapshots:
             if not (replica.is_leader and replica.raft.term == term):
                 return
             request = _request(replica.shard, term, header, offset, data)
-            request.others_index = leader.committed_without(replica.raft, to, self.driver.loop.time())
+            request.others_index = leader.allow_discarding(replica.raft, to, header.index, self.driver.time())
             if previous is not None:
                 yield previous
             previous = request
@@ -328,7 +328,7 @@ class Snapshots:
             if not self._may_write(incoming):
                 return False
             self.space.check_snapshot(replica.shard, incoming.buffered_bytes, incoming.file_bytes)
-        is_urgent = replica.applied == self._installed_index.get(replica.shard)
+        is_urgent = _follows(self._installed_index.get(replica.shard), replica.applied)
 
         def pace(rows: Iterable[Row]) -> Iterable[Row]:
             # A flush waits for the store thread, so the step must not pause while one is running.
@@ -365,6 +365,7 @@ class Snapshots:
         sender = request.message.from_node
         if (
             self.replicas.get(shard) is replica
+            and replica.raft.term == request.term
             and not replica.installing
             and replica.applied > 0
             and self.space.may_fit_after_discarding(sender)
@@ -497,6 +498,11 @@ class Snapshots:
             replica.installing = False
             self._discard(incoming)
             self.driver.wake(shard)
+
+
+def _follows(previous: Index | None, reached: Index) -> bool:
+    """Return True if a follower has not got beyond its previous snapshot, or has had to discard it."""
+    return previous is not None and reached in (0, previous)
 
 
 def _request(

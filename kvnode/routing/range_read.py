@@ -21,6 +21,7 @@ from kvnode.routing.range_page import COUNT_STEP_KEYS, Page, count_keys, read_pa
 from kvnode.routing.ranges import range_bounds
 from kvnode.routing.reads import ShardRead
 from kvnode.runtime.request_context import RequestContext
+from kvnode.runtime.response_memory import no_room
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import counted_rows
 from kvnode.types import BOUNDED, EVENTUAL, SESSION, STRONG, Index, NodeName, Shard, Txn
@@ -95,11 +96,13 @@ class RangeRead(Operation[bytes]):
             self._read_page(None)
 
     def _hold(self, found: Replica | RangeResponse) -> None:
-        """Count a peer's page, which stays in memory while another shard waits for a lock."""
+        """Count a peer's page, which stays in memory until all shards have responded."""
         if isinstance(found, RangeResponse):
             size_bytes = sum([len(item.key) + len(item.value) for item in found.items])
             self.context.long_wait.hold(size_bytes)
             self._held_bytes += size_bytes
+            if not self.context.long_wait.grow_response(self._held_bytes):
+                raise no_room()  # `KvService` repeats the range when there is room.
 
     def _stale_shards(self) -> list[Shard]:
         """Return the shards whose replicas have exceeded the staleness bound while the others were prepared.

@@ -21,6 +21,7 @@ class NodeStatus:
 
     _serving: Mapping[Shard, Replica]
     _stored: Mapping[Shard, Replica]
+    _is_rebuilding: Callable[[], bool]
     _store: Store
     _driver: Driver
     _space: Space
@@ -49,6 +50,8 @@ class NodeStatus:
         return not self.is_stopping and self._has_data() and self._is_out_of_space()
 
     def _has_data(self) -> bool:
+        if self._is_rebuilding():
+            return False
         serving = self._serving.values()
         corrupt_shards = self._store.corrupt_shards
         for replica in serving:

@@ -15,6 +15,7 @@ from kvnode.storage import wal
 from kvnode.storage.directory import STORE_NAME
 from kvnode.storage.disk import BALLAST_NAME, DiskUsage
 
+LOG_SIZE_BYTES_MIN: Final = 64 * 1024
 CHEAP_BACKLOG_BYTES: Final = 16 * 1024 * 1024
 """A backlog of this size is worth retaining in the WAL, however small the store is."""
 _LOG_SEGMENTS_MAX: Final = 24
@@ -86,6 +87,20 @@ def layout_of(
     )
     automatic_bytes = min(memory_bytes, disk_bytes, storage.store_size_bytes_max // _STORE_LOGS)
     return Layout(storage, storage.log_size_bytes or automatic_bytes)
+
+
+def layout_beside_data(storage: StorageSettings, usage: DiskUsage, memory_bytes: int) -> Layout:
+    """Return the layout for a start. The WAL grows only if the store stays below its limit (invariant 31)."""
+    layout = layout_of(storage, directory_size(usage)[0], memory_bytes)
+    wal_bytes = wal.allocated_bytes_of(usage.sizes)
+    if (
+        0 < wal_bytes < layout.wal_bytes
+        and usage.sizes.get(STORE_NAME, 0) > capacity_of(usage, layout).limit_bytes
+    ):
+        # This is the largest log for which `wal.size_bytes_for` returns the present size.
+        log_bytes = ((wal_bytes // layout.segment_bytes - 2) * layout.segment_bytes - 1) // 3
+        return Layout(storage, min(layout.log_bytes, max(log_bytes, LOG_SIZE_BYTES_MIN)))
+    return layout
 
 
 def directory_size(usage: DiskUsage) -> tuple[int, str]:

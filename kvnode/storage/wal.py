@@ -37,7 +37,7 @@ from kvnode.storage import data_format, frame, records
 from kvnode.storage.disk import SECTOR_SIZE_BYTES, Disk, OutOfSpace, release_retained
 from kvnode.storage.live_records import FLUSH_BEGAN, LiveRecords, is_flush_record
 from kvnode.storage.records import EntryRecord, Record
-from kvnode.storage.spare_segments import SpareSegments
+from kvnode.storage.spare_segments import SPARE_PREFIX, SpareSegments
 from kvnode.storage.wal_index import BLOCK_SIZE_BYTES, Block, ShardIndex, retained_name, segment_name
 from kvnode.types import Index, Shard
 
@@ -58,6 +58,11 @@ def size_bytes_for(live_bytes_max: int, segment_size_bytes: int) -> int:
 def has_segments(names: Iterable[str]) -> bool:
     """Return True if a directory with these files has a WAL."""
     return any(_NAME.fullmatch(name) for name in names)
+
+
+def allocated_bytes_of(sizes: Mapping[str, int]) -> int:
+    """Return the size of the segments and the spares among the files with these sizes."""
+    return sum(size for name, size in sizes.items() if _NAME.fullmatch(name) or name.startswith(SPARE_PREFIX))
 
 
 class _Segment:

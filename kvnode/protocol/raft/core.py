@@ -452,7 +452,7 @@ class Raft:
         elif self.role is Role.LEADER and ack.accepted and ack.term == self.term and sender in self.progress:
             leader.on_heartbeat_ack(self, sender, round_, sent_at, now)
             if ack.has_lost_log:
-                leader.probe_again(self, sender)
+                leader.on_log_discarded(self, sender)
 
     def on_snapshot_installed(self, index: Index, term: Term, configuration: Configuration) -> None:
         """Reset the log to a durably installed snapshot that ends at (index, term) with `configuration`."""

@@ -78,13 +78,19 @@ def has_lost_entry(r: Raft, lead: ShardHeartbeat) -> bool:
     return index > r.log.last_index or (term != 0 and r.log.term(index) != term)
 
 
+def has_discarded(r: Raft, match: Index) -> bool:
+    """Return True if the log ends before an acknowledged index, because an earlier replica was discarded."""
+    log = r.log
+    return log.last_index < match and (log.last_index == 0 or (log.last_term, log.last_index) < r.floor)
+
+
 def is_redundant(r: Raft, snapshot_index: Index, snapshot_term: Term, others_index: Index) -> bool:
     """Return True if a majority without this replica has every entry of its log that can be committed.
 
     A snapshot ends at a committed entry. If this log ends before it, a majority has stored that entry without
     this replica, and so has all committed entries before it (Log Matching, Ongaro 2014, section 3.5). Entries
     of an earlier term that follow it here can never be committed. `others_index` is from
-    `leader.committed_without`.
+    `leader.allow_discarding`.
     """
     term, index = max(r.floor, (r.log.last_term, r.log.last_index))
     return (term, index) < (snapshot_term, snapshot_index) or index <= others_index

@@ -343,12 +343,29 @@ def on_snapshot_started(r: Raft, peer: NodeName, index: Index) -> None:
         progress.snapshot_index = index
 
 
-def committed_without(r: Raft, peer: NodeName, now: Seconds) -> Index:
-    """Return the committed index that a majority of responding voters has on disk, not counting `peer`."""
-    excluded = r.progress.get(peer)
+def allow_discarding(r: Raft, peer: NodeName, snapshot_index: Index, now: Seconds) -> Index:
+    """Return the committed index that a majority of responding voters has on disk without `peer`, or 0.
+
+    The peer may then discard its log at any time, so it counts for no other follower until it has a snapshot.
+    A peer that lacks the snapshot's last entry needs no permission (`follower.is_redundant`).
+    """
+    progress = r.progress.get(peer)
+    if progress is None or progress.match < snapshot_index:
+        return 0
     since = now - r.settings.election_timeout_max
-    held = quorum_value(r, r.log.stable, lambda p: 0 if p is excluded or p.acked_at < since else p.match)
+    held = quorum_value(
+        r, r.log.stable, lambda p: 0 if p is progress or p.may_discard or p.acked_at < since else p.match
+    )
+    progress.may_discard = progress.may_discard or held > 0
     return min(held, r.commit)
+
+
+def on_log_discarded(r: Raft, peer: NodeName) -> None:
+    """Forget what a follower has acknowledged, and find the end of its log even if the shard is idle."""
+    progress = r.progress[peer]
+    if progress.mode is not Mode.SNAPSHOT:
+        progress.forget_log()
+        r.append_wanted[peer] = None
 
 
 def snapshot_floor(r: Raft) -> Index | None:
@@ -359,6 +376,8 @@ def snapshot_floor(r: Raft) -> Index | None:
 def on_snapshot_done(r: Raft, peer: NodeName, index: Index, success: bool, now: Seconds) -> None:
     """Resume probing after the transfer of a snapshot up to `index` has succeeded or failed."""
     progress = r.progress.get(peer)
+    if progress is not None and success:
+        progress.may_discard = False
     if progress is None or progress.mode is not Mode.SNAPSHOT:
         return
     progress.snapshot_index = None
@@ -604,15 +623,10 @@ def maybe_rebalance(r: Raft, preferred: NodeName, now: Seconds) -> None:
 def probe_learners(r: Raft) -> None:
     """Make each learner confirm its log before it counts as caught up again."""
     for name in r.configuration.learners:
-        probe_again(r, name)
-
-
-def probe_again(r: Raft, peer: NodeName) -> None:
-    """Make a follower confirm the entries that it has acknowledged, even if the shard is idle."""
-    progress = r.progress.get(peer)
-    if progress is not None and progress.mode is Mode.REPLICATE:
-        progress.probe(progress.match + 1)
-        r.append_wanted[peer] = None
+        progress = r.progress.get(name)
+        if progress is not None and progress.mode is Mode.REPLICATE:
+            progress.probe(progress.match + 1)
+            r.append_wanted[name] = None
 
 
 def is_caught_up(r: Raft, peer: NodeName) -> bool:

@@ -37,6 +37,8 @@ class Progress:
     """In SNAPSHOT mode, the last index of the snapshot in flight. The log keeps the entries after it."""
     snapshot_reason: str = ""
     """The reason for the last snapshot that the follower needed, for the log of the node."""
+    may_discard: bool = False
+    """True from the permission to discard its log until the follower has installed a snapshot."""
     window: RaftLog | None = None
     """Committed entries that were read from the WAL, because the log in memory no longer has them."""
     is_reading: bool = False

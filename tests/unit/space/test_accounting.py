@@ -9,7 +9,7 @@ from kvnode.config.settings import Storage
 from kvnode.errors import UnusableDirectory
 from kvnode.shard.growth import growth_of
 from kvnode.shard.space_budget import Growth
-from kvnode.space.capacity import capacity_of, check_new_directory, layout_of
+from kvnode.space.capacity import capacity_of, check_new_directory, layout_beside_data, layout_of
 from kvnode.space.measurements import FileGrowth
 from kvnode.storage.disk import DiskUsage
 from kvnode.storage.store import StoreUsage
@@ -54,6 +54,16 @@ def test_small_directory_is_refused_with_the_size_that_it_needs_unless_it_has_da
     with pytest.raises(UnusableDirectory, match=r"leaves it 100.0 MiB, but it needs 464.0 MiB.*enlarge"):
         check_new_directory(DiskUsage(100 * MIB, 0, {}), layout, "data")
     check_new_directory(DiskUsage(0, 0, {"log-0000000000000001": 100 * MIB}), layout, "data")
+
+
+@pytest.mark.parametrize(("store_mib", "grows"), [(500, True), (3_400, False)])
+def test_wal_grows_with_the_memory_only_if_the_store_leaves_room(store_mib: int, grows: bool) -> None:
+    before = layout_of(Storage(), 4_000 * MIB, 20 * MIB)
+    sizes = {"log-0000000000000001": 32 * MIB, "log-spare-0000": before.wal_bytes - 32 * MIB + 4096}
+    sizes["store"] = store_mib * MIB
+    after = layout_beside_data(Storage(), DiskUsage(4_000 * MIB - sum(sizes.values()), 0, sizes), 96 * MIB)
+    assert (after.wal_bytes > before.wal_bytes) is grows
+    assert after.log_bytes >= before.log_bytes
 
 
 def test_only_puts_and_grants_add_data_outside_transactions() -> None:

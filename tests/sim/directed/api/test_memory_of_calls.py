@@ -89,3 +89,19 @@ async def test_range_above_the_budget_names_the_setting(cluster: SimulatedCluste
         await etcd.put(b"%d" % number, bytes(MIB))
     with pytest.raises(EtcdError, match=r"node\.memory_bytes"):
         await etcd.list()
+
+
+@on_simulated_cluster(nodes=1, shards=8)
+async def test_partial_results_of_a_read_across_shards_wait_for_room(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """Each shard returns a whole page, although the response has only one and needs no room."""
+    await kv.put_many({f"key/{number}": bytes(20_000) for number in range(40)})
+    unread = Claim(cluster.node("n1").kv.responses, "", "other")
+    unread.set(100 * MIB)
+    request = kv_pb2.TxnRequest(then=[{"range": {"prefix": b"key/", "limit": 1}}])
+    read = asyncio.ensure_future(cluster.stub("n1").Txn(request, timeout=20))
+    await asyncio.sleep(1)
+    assert not read.done()
+    unread.release()
+    assert len((await read).results[0].range.items) == 1

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 
 from kvapi.v1 import kv_pb2
+from kvapi.v1.message_pb2 import NODE_STATE_RECOVERING
 from kvclient import AsyncClient
 from tests.sim.cluster import SimulatedCluster, on_small_cluster
 from tests.sim.directed.space.test_full_store import MIB, VALUE, limit
@@ -22,8 +24,8 @@ async def flush_all(cluster: SimulatedCluster) -> None:
         assert await cluster.node(sim.name).storage.flusher.flush()
 
 
-async def fill_most_of_n3(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-    await limit(cluster, 12 * MIB, "n3")
+async def fill_most_of_n3(cluster: SimulatedCluster, kv: AsyncClient, *others: str) -> None:
+    await limit(cluster, 12 * MIB, "n3", *others)
     for number in range(KEYS):
         await kv.put(f"large/{number}", VALUE)
     await flush_all(cluster)
@@ -68,6 +70,7 @@ async def test_empty_replica_serves_no_reads(cluster: SimulatedCluster, kv: Asyn
     for _ in range(2):
         await asyncio.sleep(3)
         assert 0 in cluster.node("n3").replicas
+        assert cluster.node("n3").storage.status.state() == NODE_STATE_RECOVERING
         assert await outcome(cluster.stub("n3").Get(request, timeout=1)) != "OK"
         cluster.nodes["n3"].lose_power()
         cluster.nodes["n3"].start()
@@ -109,3 +112,37 @@ async def test_corrupt_follower_keeps_its_log_while_the_majority_depends_on_it(
     await cluster.until(lambda: cluster.node("n3").peers.snapshots.installed, within=200)
     assert keys_on_n3(cluster) == KEYS + 1
     assert not cluster.nodes["n3"].store.corrupt_shards
+
+
+@on_small_cluster()
+async def test_two_corrupt_followers_discard_their_replicas_in_turn(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await fill_most_of_n3(cluster, kv, "n2")
+    for name in ("n2", "n3"):
+        cluster.nodes[name].store.corrupt_shards[0] = "the test"
+    async with asyncio.timeout(200):
+        while not all(cluster.node(name).peers.snapshots.installed for name in ("n2", "n3")):
+            replicas = [cluster.node(name).replicas.get(0) for name in ("n2", "n3")]
+            assert any(replica is not None and replica.applied for replica in replicas)
+            await asyncio.sleep(0.02)
+
+
+@pytest.mark.interpreted
+@on_small_cluster()
+async def test_follower_catches_up_after_a_crash_between_discarding_its_log_and_its_rows(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The follower restarts at its flushed index, which is below the one that it has acknowledged."""
+    await kv.put("flushed", "v")
+    await flush_all(cluster)
+    await kv.put("logged", "v")
+    await asyncio.sleep(0.5)
+    node = cluster.node("n3")
+    with patch.object(node.storage.sweeper, "clear", lambda _: asyncio.sleep(60)):
+        cluster.nodes["n3"].group.run(lambda: node.membership.replica_manager.remove_replica(0))
+        await asyncio.sleep(0.2)
+        cluster.nodes["n3"].lose_power()
+    cluster.nodes["n3"].start()
+    assert keys_on_n3(cluster) == 1
+    await cluster.until(lambda: keys_on_n3(cluster) == 2, within=10)
