@@ -24,8 +24,8 @@ RETRY_INTERVAL_S = 0.05
 SETTINGS = {
     "faults.enabled": True,
     "storage.ballast_size_bytes": 0,
-    "storage.log_size_bytes": "12MiB",
-    "storage.segment_size_bytes": "4MiB",
+    "storage.log_size_bytes": "4MiB",
+    "storage.segment_size_bytes": "1MiB",
     "tracing.file": "",
 }
 _LEADER_CHANGE_REASONS = ("NO_LEADER", "OUTCOME_UNKNOWN", "UNAVAILABLE")

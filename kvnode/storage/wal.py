@@ -93,8 +93,8 @@ class Wal:
         Args:
             disk: The data directory.
             segment_size_bytes: The size of one file.
-            size_bytes: The result of `size_bytes_for`. With 0, which suits offline tools, the WAL holds no
-                space in advance and writes no checkpoints.
+            size_bytes: The result of `size_bytes_for`. With 0, which suits offline tools, the WAL allocates
+                no space in advance and writes no checkpoints.
             clock: Returns seconds, and is used to time syncs.
         """
         self._disk = disk
@@ -176,7 +176,8 @@ class Wal:
             self._log_id = int.from_bytes(self._disk.random_bytes(8), "little")
             with suppress(OutOfSpace):
                 self._roll(0)
-        self._restore_size()
+        if self._fixed_size_bytes:  # An offline tool leaves the node its spares.
+            self._restore_size()
         self._recovered = True
 
     def _segment_numbers(self) -> list[int]:

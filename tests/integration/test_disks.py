@@ -27,7 +27,7 @@ from kvclient.errors import NoSpace
 from kvctl.playground.cluster import Playground, PlaygroundError, free_base_port
 from kvctl.remote.probe import ClusterProbe
 from kvnode.process import exit_codes
-from kvnode.storage import data_format
+from kvnode.storage import data_format, frame
 from tests.support import harness
 from tests.support.cluster import start_cluster
 
@@ -269,11 +269,22 @@ async def test_node_with_lost_disk_does_not_count_toward_quorum(cluster: Playgro
     await asyncio.to_thread(harness.heal, cluster)
 
 
+def _last_frame(data: bytes) -> tuple[frame.Header, int]:
+    """Return the header and the end of a segment's last frame. Frames of an earlier use may follow it."""
+    last = frame.read_header(data, 0)
+    assert last is not None
+    end = last.frame_size_bytes
+    while (header := frame.read_header(data, end)) is not None and header.sequence == last.sequence + 1:
+        last = header
+        end += header.frame_size_bytes
+    return last, end
+
+
 def _corrupt_wal(path: Path) -> tuple[Path, int]:
     """Flip a byte in the middle of the newest WAL segment's data, and return the file and the offset."""
     segment = max(path.glob("log-0*"))
     data = segment.read_bytes()
-    offset = len(data.rstrip(b"\0")) // 2
+    offset = _last_frame(data)[1] // 2 + 100
     with segment.open("r+b") as file:
         file.seek(offset)
         file.write(bytes([data[offset] ^ 0xFF]))
@@ -323,10 +334,11 @@ async def test_torn_wal_tail_is_truncated_at_startup(cluster: Playground) -> Non
         await asyncio.to_thread(cluster.kill, "n3")
         segment = max(node.data_path.glob("log-0*"))
         data = segment.read_bytes()
-        end = -(-len(data.rstrip(b"\0")) // 512) * 512
+        last, end = _last_frame(data)
+        torn, _ = frame.encode_frame(bytes(1000), 4096, frame.BATCH, last.sequence + 1, last.log_id, last.crc)
         with segment.open("r+b") as file:
             file.seek(end)
-            file.write(b"kvL1" + bytes(8))
+            file.write(torn[: min(512, len(data) - end)])
         await asyncio.to_thread(cluster.start, "n3")
         await asyncio.to_thread(harness.wait_caught_up, cluster, "n3")
         await _check(client, written, "torn")

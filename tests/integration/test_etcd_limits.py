@@ -155,7 +155,7 @@ def test_migrated_largest_value_survives_snapshot_restart_and_backup(tmp_path: P
         with EtcdClient(old.etcd_endpoints[0]) as etcd:
             etcd.call("Txn", success=[put_op(b"%d" % number) for number in range(300)])
             for _ in range(100):
-                etcd.call("Put", key=b"small")
+                etcd.call("Put", key=b"small", value=bytes(4_000))
         old.start("n3")
         harness.await_log(old, "n3", "snapshot installed")
         with EtcdClient(old.etcd_endpoints[0]) as etcd:

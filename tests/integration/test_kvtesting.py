@@ -130,7 +130,6 @@ def test_node_is_small_outlives_its_starting_thread_and_leaves_nothing_behind(
             node = pool.submit(stack.enter_context, kvtesting.run_node()).result()
         stack.enter_context(connect(node)).put("key", bytes(kvclient.VALUE_SIZE_BYTES_MAX))
         assert len(nodes_in(tmp_path)) == 1
-        harness.until(lambda: any(tmp_path.rglob("log-spare")))
         assert sum(path.stat().st_size for path in tmp_path.rglob("*")) < 20_000_000
     assert (nodes_in(tmp_path), list(tmp_path.iterdir())) == ([], [])
 

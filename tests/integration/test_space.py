@@ -110,12 +110,12 @@ def test_playground_can_be_purged_on_a_full_file_system() -> None:
 
 
 def test_store_above_a_lowered_quota_is_emptied_after_a_restart() -> None:
-    """The WAL keeps its two segments although the directory exceeds the quota."""
-    with start_cluster(1, {**SETTINGS, "storage.quota_bytes": 16 * MIB}) as cluster:
+    """The WAL keeps its size although the directory exceeds the quota."""
+    with start_cluster(1, {**SETTINGS, "storage.quota_bytes": 24 * MIB}) as cluster:
         with harness.connect_sync(cluster) as kv:
             fill(cluster, kv, 50_000)
         cluster.down()
-        Playground.create(cluster.directory, settings={"storage.quota_bytes": 6 * MIB})
+        Playground.create(cluster.directory, settings={"storage.quota_bytes": 15 * MIB})
         cluster.up()
         with harness.connect_sync(cluster) as kv:
             with pytest.raises(NoSpace, match=r"storage\.quota_bytes limits it"):
@@ -124,7 +124,7 @@ def test_store_above_a_lowered_quota_is_emptied_after_a_restart() -> None:
             assert invited.returncode == 0, invited.stderr
             assert kvctl(cluster, "del", "--prefix", "fill/", "--yes").returncode == 0
             harness.until(lambda: not status(cluster).store_full, what="room")
-            for _ in range(60):  # This writes more than the WAL's two segments hold.
+            for _ in range(140):  # This writes more than the WAL holds.
                 harness.until(
                     lambda: not isinstance(kv.batch().put("new", bytes(50_000)).run()[0], Exception),
                     what="a write",
@@ -209,7 +209,7 @@ def test_writes_resume_after_scattered_deletes() -> None:
 @pytest.mark.any_transport
 def test_token_is_revoked_on_a_full_store(tmp_path: Path) -> None:
     """Changes of access rules use the reserve."""
-    with secured.secured(tmp_path, {**SETTINGS, "storage.quota_bytes": 8 * MIB}, harness.TRANSPORT) as (
+    with secured.secured(tmp_path, {**SETTINGS, "storage.quota_bytes": 16 * MIB}, harness.TRANSPORT) as (
         cluster,
         _,
     ):
@@ -226,7 +226,7 @@ def test_token_is_revoked_on_a_full_store(tmp_path: Path) -> None:
 @pytest.mark.any_transport
 def test_follower_without_room_for_its_backlog_catches_up_after_deletes() -> None:
     """The node was down while the others stored more than its file system holds."""
-    with harness.small_file_system(12 * MIB) as small:
+    with harness.small_file_system(16 * MIB) as small:
 
         def prepare(cluster: Playground) -> None:
             (small / "data").mkdir(mode=0o700)

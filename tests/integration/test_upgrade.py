@@ -176,7 +176,8 @@ def test_member_with_a_changed_rule_gets_no_entry() -> None:
 @pytest.mark.parametrize("odd_node", ["n1", "n2"], ids=["first node", "other node"])
 def test_release_0_1_cannot_bootstrap_with_this_build(odd_node: str, tmp_path: Path) -> None:
     old = builds.build_of(builds.RELEASE_0_1, tmp_path / "release")
-    cluster = create_cluster(tmp_path / "cluster", 2, 2, None)
+    # Without any storage setting, the playground would add one that release 0.1 does not know.
+    cluster = create_cluster(tmp_path / "cluster", 2, 2, harness.SMALL_STORAGE)
     try:
         for name in cluster.names:
             with pytest.raises(PlaygroundError, match="is running but not ready"):
