@@ -109,6 +109,7 @@ class InvariantChecker:
         self.revisions: dict[bytes, Index] = {}
         """The last revision of each key."""
         self._operation_suffix = ""
+        self._oversized: dict[tuple[Shard, Index], int] = {}
         self._marks: set[tuple[NodeName, Shard, Index]] = set()
         """The snapshots for which a node has logged a marker record."""
         self._clamped_tokens: dict[str, None] = {}
@@ -151,11 +152,7 @@ class InvariantChecker:
             write(records)
             if records and sim.disk._failed is not None:
                 self._world.violate("a log write fails if its sync fails", f"{sim.name}: {sim.disk._failed}")
-            if (size_bytes := node.core.wal.allocated_bytes) > node.core.layout.wal_bytes:
-                self._world.violate(
-                    "the WAL has a fixed size",
-                    f"{sim.name}: {size_bytes} bytes, {node.core.wal.live_bytes} live",
-                )
+            self._check_wal_size(node, records)
             self.raft_invariants.check_records(sim, records)
             sim.durable.on_written(records)
             self._marks.update(
@@ -179,6 +176,17 @@ class InvariantChecker:
             self._watch_replica(sim, node, replica)
         self._watch_added_replicas(sim, node)
         self._count_catch_up(sim, node)
+
+    def _check_wal_size(self, node: Node, records: Any) -> None:
+        """Allow the WAL to borrow only two copies of each entry that is larger than the whole log."""
+        layout = node.core.layout
+        for item in records:
+            if type(item) is EntryRecord and len(item.data) > layout.log_bytes:
+                self._oversized[item.shard, item.index] = len(item.data) + layout.segment_bytes
+        wal = node.core.wal
+        if wal.allocated_bytes > layout.wal_bytes + 2 * sum(self._oversized.values()):
+            found = f"{node.me.node}: {wal.allocated_bytes} bytes, {wal.live_bytes} live"
+            self._world.violate("the WAL has a fixed size", found)
 
     def _count_catch_up(self, sim: SimNode, node: Node) -> None:
         """Count the windows that the node reads from its WAL. The state hashes check their contents."""

@@ -168,7 +168,9 @@ COMMON = (
 )
 """The points from which every scenario draws. A change of this list changes the runs of the saved seeds."""
 RETENTION_POINTS = tuple(_both(["rename log"]))
-"""These need a run that retains WAL segments."""
+"""A run that retains WAL segments draws these more often."""
+FULL_DISK_POINTS = tuple(_both(["preallocate log"]))
+"""Only a node that is out of space reaches these."""
 CRASH_POINTS = (
     *COMMON,
     *BACKUP_POINTS,
@@ -176,7 +178,7 @@ CRASH_POINTS = (
     *PREFIX_POINTS,
     *KEYSPACE_POINTS,
     *REPAIR_POINTS,
-    *RETENTION_POINTS,
+    *FULL_DISK_POINTS,
 )
 """All crash points. A run that reaches an unlisted one fails."""
 

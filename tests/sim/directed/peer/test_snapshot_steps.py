@@ -150,15 +150,15 @@ async def test_staged_rows_do_not_make_the_node_full(cluster: SimulatedCluster, 
 async def test_snapshot_that_does_not_fit_stops_before_the_capacity(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The store's file would keep the space that it took from the WAL. The new rows alone would fit."""
+    """The store's file would keep the space that it took from the reserve. The new rows alone fit."""
     sim = cluster.nodes["n3"]
     sim.limit_disk(2 * (1 << 20) + 560_000)
     await begin_snapshot(cluster, kv)
     follower = cluster.node("n3")
-    await cluster.until(lambda: follower.peers.snapshots.not_installed)
+    await cluster.until(lambda: follower.peers.snapshots.installed)
+    assert follower.peers.snapshots.not_installed
     assert not sim.store.refused_commits
-    assert await is_swept(cluster, 1)
-    assert stored_values(cluster) == [OLD]
+    assert stored_values(cluster) == [NEW]
 
 
 @on_simulated_cluster(shards=2)
@@ -169,12 +169,13 @@ async def test_snapshot_that_does_not_fit_is_retried_rarely_until_there_is_more_
     sim.limit_disk(2 * (1 << 20) + 560_000)
     await write(cluster, kv, OLD)
     cluster.cut_off("n3")
-    await write(cluster, kv, NEW)
+    await write(cluster, kv, 2 * NEW)
     cluster.network.heal()
     follower = cluster.node("n3")
-    await cluster.until(lambda: follower.peers.snapshots.not_installed == 5)
+    # The first attempt makes the follower discard its old rows.
+    await cluster.until(lambda: follower.peers.snapshots.not_installed == 6)
     await asyncio.sleep(PAUSE_MAX / 4)
-    assert follower.peers.snapshots.not_installed == 5
+    assert follower.peers.snapshots.not_installed == 6
     assert follower.storage.space.report.is_stuck
     sim.limit_disk(1 << 30)
     await cluster.until(lambda: follower.peers.snapshots.installed, 2)
@@ -188,12 +189,11 @@ async def test_snapshot_stops_if_the_file_outgrows_the_capacity(
     sim = cluster.nodes["n3"]
     await write(cluster, kv, OLD)
     space = cluster.node("n3").storage.space
-    replica = cluster.node("n3").replicas[0]
     usage = sim.store.usage()._replace(file_bytes=space.measured.capacity.size_bytes)
     with patch.object(sim.store, "usage", lambda: usage):
-        space.check_snapshot(replica, "n1", 1 << 33, usage.file_bytes)
+        space.check_snapshot(0, 1 << 33, usage.file_bytes)
         with pytest.raises(OutOfSpace):
-            space.check_snapshot(replica, "n1", 1 << 33, usage.used_bytes)
+            space.check_snapshot(0, 1 << 33, usage.used_bytes)
 
 
 @on_simulated_cluster(shards=2)

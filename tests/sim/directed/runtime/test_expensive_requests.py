@@ -87,7 +87,7 @@ async def test_applying_pauses_until_a_flush_has_taken_the_memtable(
 ) -> None:
     monkeypatch.setattr(flusher, "PAUSE_SIZE_BYTES_MIN", 0)
     flushes = cluster.node("n1").storage.flusher
-    flushes.memtable_size_bytes = len(VALUE) // 4
+    flushes.memtable_size_bytes_max = len(VALUE) // 4
     async with flushes.lock:
         await kv.put("large", VALUE)
         await asyncio.sleep(0.1)
