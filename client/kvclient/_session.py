@@ -8,6 +8,7 @@ Invariants:
 from __future__ import annotations
 
 import base64
+import time
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -16,9 +17,15 @@ from google.protobuf.message import DecodeError
 from kvapi.v1 import kv_pb2
 from kvclient._requests import token_bytes
 from kvclient.errors import SessionInvalid
+from kvcommon.hashing import shard_of
 
 SEEN_NODES_MAX: Final = 16
 """The number of origins that a server accepts in `PutRequest.seen`."""
+RECENT_S: Final = 1.0
+"""A strong read waits for its client's eventual write until this long after the write's acknowledgement.
+
+A healthy cluster needs a few milliseconds. Without a bound, one failed node would fail reads (invariant 34).
+"""
 _PRUNED_FROM: Final = 64
 """The number of a node's remembered keys at which the client first looks for sequenced ones."""
 _STRONG: Final[int] = kv_pb2.CONSISTENCY_STRONG
@@ -133,6 +140,14 @@ class SessionToken:
         self.positions[new.shard] = merged
 
 
+_OwnWrite = tuple[int, int, float]
+"""The incarnation and sequence number of a write, and the monotonic time until which it is recent."""
+
+
+def _follows(incarnation: int, sequence: int, other_incarnation: int, other_sequence: int) -> bool:
+    return incarnation > other_incarnation or (incarnation == other_incarnation and sequence > other_sequence)
+
+
 class _NodeSeen:
     """The eventual writes that a client has seen of one node in one shard."""
 
@@ -141,8 +156,8 @@ class _NodeSeen:
         """The latest write, as a part of `_ShardSeen.message`."""
         self.incarnation = 0
         self.sequence = 0
-        self.own: dict[bytes, tuple[int, int]] = {}
-        """The incarnation and sequence number of the client's last write of each key that may be pending."""
+        self.own: dict[bytes, _OwnWrite] = {}
+        """The client's last write of each key that may be pending."""
         self._prune_at = _PRUNED_FROM
 
     def add(self, incarnation: int, sequence: int) -> None:
@@ -152,15 +167,20 @@ class _NodeSeen:
         if incarnation == self.incarnation and sequence > self.sequence:
             self.message.sequence = self.sequence = sequence
 
-    def on_written(self, key: bytes, sequence: int, served: kv_pb2.Served) -> None:
+    def on_written(self, key: bytes, sequence: int, served: kv_pb2.Served, recent_until: float) -> None:
         """Add a write of the client, and occasionally forget those that the node has seen in the log."""
         incarnation: int = served.incarnation
         self.add(incarnation, sequence)
-        if key not in self.own or self.own[key] < (incarnation, sequence):
-            self.own[key] = (incarnation, sequence)
+        last = self.own.get(key)
+        if last is None or _follows(incarnation, sequence, last[0], last[1]):
+            self.own[key] = (incarnation, sequence, recent_until)
         if len(self.own) >= self._prune_at and served.sequenced:
-            settled = (incarnation, served.sequenced)
-            self.own = {each: write for each, write in self.own.items() if write > settled}
+            sequenced: int = served.sequenced
+            self.own = {
+                each: write
+                for each, write in self.own.items()
+                if _follows(write[0], write[1], incarnation, sequenced)
+            }
             self._prune_at = _PRUNED_FROM + 2 * len(self.own)
 
 
@@ -198,10 +218,28 @@ def _keys_of(request: kv_pb2.TxnRequest) -> list[bytes]:
     return list(dict.fromkeys(keys))
 
 
+def _read_by(request: Any) -> tuple[list[bytes], list[kv_pb2.RangeRequest]]:
+    """Return the keys and the ranges that a request reads."""
+    if isinstance(request, kv_pb2.GetRequest):
+        return [request.key], []
+    if isinstance(request, kv_pb2.RangeRequest):
+        return [], [request]
+    if isinstance(request, kv_pb2.TxnRequest):
+        operations = [*request.then, *request.otherwise]
+        keys = [each.get.key for each in operations if each.HasField("get")]
+        return keys, [each.range for each in operations if each.HasField("range")]
+    return [], []
+
+
+def _is_in(key: bytes, bounds: kv_pb2.RangeRequest) -> bool:
+    return key.startswith(bounds.prefix) and bounds.start <= key and (not bounds.end or key < bounds.end)
+
+
 class ClientSeen:
     """All that one client has written and read. Its eventual writes are ordered after that (invariant 11).
 
-    Unlike a session, it makes no read wait, and starts again by itself when the cluster is restored.
+    Unlike a session, it makes only strong reads wait, and only briefly. It starts again by itself when the
+    cluster is restored.
 
     Args:
         mutex: Guards the state against other threads.
@@ -212,6 +250,8 @@ class ClientSeen:
         self._mutex = mutex
         self.has_pending: bool = inherited is not None and inherited.has_pending
         """True once the client has seen a pending write. Until then, strong writes need no `seen`."""
+        self.recent_until: float = 0.0 if inherited is None else inherited.recent_until
+        """The monotonic time after which none of the client's eventual writes is recent."""
         self._shards: dict[int, _ShardSeen] = {} if inherited is None else inherited._shards
 
     def on_served(self, served: kv_pb2.Served, request: Any = None) -> None:
@@ -235,7 +275,8 @@ class ClientSeen:
                 seen.add_revision(revision)
                 if sequence:
                     self.has_pending = True
-                    seen.node(served.node).on_written(request.key, sequence, served)
+                    self.recent_until = time.monotonic() + RECENT_S
+                    seen.node(served.node).on_written(request.key, sequence, served, self.recent_until)
 
     def _add_token(self, served: kv_pb2.Served, request: Any) -> None:
         shard: int = served.shard
@@ -278,3 +319,35 @@ class ClientSeen:
         for shard, seen in list(self._shards.items()):
             if seen.nodes:
                 self.fill(request.seen.add(), shard, keys)
+
+    def recent_writes(self, requests: Sequence[Any], shards: int, now: float) -> dict[bytes, float]:
+        """Return the keys that the requests read and that have a recent write, with the end of that time."""
+        found: dict[bytes, float] = {}
+        with self._mutex:
+            for request in requests:
+                keys, ranges = _read_by(request)
+                for bounds in ranges:
+                    nodes = [node for seen in self._shards.values() for node in seen.nodes.values()]
+                    keys += [key for node in nodes for key in node.own if _is_in(key, bounds)]
+                for key in keys:
+                    for node in self._nodes_of(key, shards):
+                        write = node.own.get(key)
+                        if write is not None and write[2] > found.get(key, now):
+                            found[key] = write[2]
+        return found
+
+    def on_awaited(self, request: kv_pb2.TxnRequest) -> None:
+        """Forget the writes that a successful transaction has awaited, because they are no longer pending."""
+        with self._mutex:
+            for position in request.seen[:]:
+                seen = self._shards.get(position.shard)
+                for awaited in position.awaited[:]:
+                    write = awaited.write
+                    node = None if seen is None else seen.nodes.get(write.node)
+                    if node is not None and (last := node.own.get(awaited.key)) is not None:
+                        if not _follows(last[0], last[1], write.incarnation, write.sequence):
+                            del node.own[awaited.key]
+
+    def _nodes_of(self, key: bytes, shards: int) -> list[_NodeSeen]:
+        seen = self._shards.get(shard_of(key, shards))
+        return [] if seen is None else list(seen.nodes.values())

@@ -30,6 +30,7 @@ from kvclient._requests import (
     DELETE,
     DELETE_PREFIX,
     GET,
+    GET_RESERVED,
     INCREMENT,
     LOCATE,
     OPERATION,
@@ -39,6 +40,7 @@ from kvclient._requests import (
     TXN,
     TXN_READ_ONLY,
     Call,
+    barrier_calls,
     unite_kinds,
 )
 from kvclient._routing import Router
@@ -55,6 +57,7 @@ from kvcommon.status import CONNECT_FAILED, WOULD_BLOCK
 
 LAST_ATTEMPT_S = 0.1
 """A write is retried only if this much time is left, or as much as its previous attempt took."""
+_READS = frozenset((GET, GET_RESERVED, RANGE, TXN, TXN_READ_ONLY))
 
 
 class Executor:
@@ -78,6 +81,7 @@ class Executor:
         self._tracing = tracing
         self._durations = durations
         self._rng = rng
+        self._timeout_s = uri.timeout
         self.fails_fast = uri.fail_fast
         self.request_ids = RequestIds(_backend.Mutex())
         self.pool = ConnectionPool(uri, router.health)
@@ -93,6 +97,8 @@ class Executor:
         calls = (call,)
         permit = Permit(calls, until)
         try:
+            if call.strong and call.started < self._seen.recent_until:
+                self._await_own_writes(calls, until)
             if _backend.DEFERS_ADMISSION or not self.limiter.try_acquire(permit):
                 self.limiter.acquire(permit)
             call.skips_queue = permit.concurrency <= self._unbatched_max
@@ -132,6 +138,8 @@ class Executor:
         unite_kinds(calls)
         permit = Permit(calls, until)
         try:
+            if started < self._seen.recent_until:
+                self._await_own_writes(calls, until)
             self.limiter.acquire(permit)
             self._run_attempts(calls, self.pool, permit, is_batch=True)
         except BaseException as error:
@@ -146,6 +154,28 @@ class Executor:
                 span.attributes["kvnode.batch.failed"] = failed
             span.end(max(call.attempts for call in calls), None)
         return [call.result for call in calls]
+
+    def _await_own_writes(self, calls: Sequence[Call], until: float) -> None:
+        """Wait until the recent eventual writes of the keys that strong calls read are in the log.
+
+        The wait takes at most half of the time that the calls have, and they proceed whatever its outcome.
+        """
+        shard_map = self._router.map
+        if shard_map is None:
+            return
+        now = time.monotonic()
+        requests = [call.request for call in calls if call.strong and call.method in _READS]
+        recent = self._seen.recent_writes(requests, shard_map.shards, now) if requests else None
+        if not recent:
+            return
+        deadline = min(max(recent.values()), now + (min(until, now + self._timeout_s) - now) / 2)
+        barriers = barrier_calls(recent, shard_map.shards)
+        for barrier in barriers:
+            barrier.deadline = deadline
+        self._run_attempts(barriers, self.pool, None, is_batch=True)
+        for barrier in barriers:
+            if not isinstance(barrier.result, KvError):
+                self._seen.on_awaited(barrier.request)
 
     def _run_attempts(
         self, calls: Sequence[Call], pool: ConnectionPool, permit: Permit | None, *, is_batch: bool
