@@ -22,7 +22,7 @@ PROCESS_BYTES: Final = 64 * MIB
 
 # The shares of the remaining memory. With 512 MiB, one share is 8 MiB.
 _LOG: Final = 6
-_LOG_TAILS: Final = 2
+_LOG_TAILS: Final = 1
 _MEMTABLES: Final = 6
 _DIRTY_PAGES: Final = 7
 _EVENTS: Final = 4
@@ -30,8 +30,9 @@ _CLIENT_SESSIONS: Final = 3
 _OUTCOMES: Final = 2
 _LEASES: Final = 3
 _PENDING_WRITES: Final = 4
-_KEYSPACE_INDEXES: Final = 2
+_KEYSPACE_INDEXES: Final = 1
 _WATCHES: Final = 3
+_RESUMED_WATCHES: Final = 2
 _REQUESTS: Final = 6
 _RESPONSES: Final = 8
 _SHARES: Final = 56
@@ -48,6 +49,7 @@ invariant(
     + _PENDING_WRITES
     + _KEYSPACE_INDEXES
     + _WATCHES
+    + _RESUMED_WATCHES
     + _REQUESTS
     + _RESPONSES
     == _SHARES,
@@ -167,6 +169,11 @@ class MemoryBudget:
         return _REQUESTS * self._share_bytes // 6
 
     @property
+    def slow_request_credit_bytes(self) -> int:
+        """The same for requests that arrive slowly."""
+        return _REQUESTS * self._share_bytes // 4
+
+    @property
     def arriving_requests_bytes(self) -> int:
         """The parts of requests that clients may send without asking for credit."""
         return _REQUESTS * self._share_bytes // 3
@@ -253,6 +260,10 @@ class MemoryBudget:
     def watches_max(self) -> int:
         """The number of watches, counting each once per shard."""
         return min(limits.WATCHES_MAX, _WATCHES * self._share_bytes // _WATCH_BYTES)
+
+    def with_resumed_watches(self, limit: int) -> int:
+        """Return a limit on watches with the reserve for resumed ones, such as those of a failed node."""
+        return limit + limit * _RESUMED_WATCHES // _WATCHES
 
     @property
     def watch_requests_bytes(self) -> int:

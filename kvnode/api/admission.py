@@ -100,7 +100,7 @@ class AdmissionController:
         limits.admit(
             self._waiting + 1,
             self.memory.parked_max,
-            "operations are waiting for sessions or locks",
+            "operations that wait for sessions or locks fit into node.memory_bytes",
             node=self._me,
         )
         if user:

@@ -4,22 +4,35 @@ A client may send one stream window of each request without asking. The rest of 
 which it gets when earlier large requests have ended. Flow control cannot hold back the first windows, so a
 call is rejected if too many of those are in memory. Everything else that the servers buffer counts against
 one quota, above which they close connections.
+
+Credit cannot be taken back, and an upload over a slow link holds it for long. The first window shows the
+speed of the link, and slow uploads have their own pool of credit, so that they cannot block the others.
 """
 
 from __future__ import annotations
 
+import asyncio
+import math
 from collections import Counter
 from collections.abc import Callable, Collection
 from functools import partial
+from typing import Final, NamedTuple
 
 import kvwire
 from kvnode.api.admission import no_memory_for_request
 from kvnode.errors import KvnodeError
+from kvnode.limits import REQUEST_WAIT_S_MAX
 from kvnode.memory_budget import MEMORY_ADVICE, MemoryBudget
 from kvwire.core import limits
 from kvwire.core.memory_quota import MemoryQuota
 
 Reject = Callable[[kvwire.ServerCall, KvnodeError], None]
+
+SAMPLE_BYTES: Final = limits.STREAM_WINDOW_BYTES // 2
+SLOW_SECONDS: Final = 0.1
+"""An upload is slow if its first `SAMPLE_BYTES` take longer than this, which is about 10 Mbit/s."""
+WAIT_SHARE: Final = 0.5
+"""The share of its remaining time that a call waits for credit. Unlike a timeout, a rejection is definite."""
 
 
 class _Pool:
@@ -50,6 +63,11 @@ class _Pool:
                 del self._calls_by_connection[call.connection]
 
 
+class _Wait(NamedTuple):
+    is_slow: bool
+    timer: asyncio.TimerHandle
+
+
 class WireLimits:
     """The limits that all kvwire servers of one node share."""
 
@@ -61,7 +79,8 @@ class WireLimits:
             self._quota = MemoryQuota(memory.transport_bytes, (), advice)
         self._windows = _Pool(memory.arriving_requests_bytes)
         self._credit = _Pool(memory.request_credit_bytes)
-        self._waiting: dict[kvwire.ServerCall, None] = {}
+        self._slow_credit = _Pool(memory.slow_request_credit_bytes)
+        self._waiting: dict[kvwire.ServerCall, _Wait] = {}
 
     def apply_to(self, server: kvwire.Server, paths: Collection[str], reject: Reject) -> None:
         """Limit a server that has not started. Only requests to `paths` wait, or are passed to `reject`."""
@@ -80,16 +99,33 @@ class WireLimits:
             call.add_done_callback(partial(self._on_done, call))
         if size_bytes <= limits.STREAM_WINDOW_BYTES:
             return True
-        if self._credit.acquire(call, size_bytes - limits.STREAM_WINDOW_BYTES):
-            self._waiting.pop(call, None)
+        if size_bytes - call.missing < SAMPLE_BYTES:
+            return False
+        if call in self._waiting:
+            is_slow = self._waiting[call].is_slow
+        else:
+            is_slow = call.connection.received_at - call.began > SLOW_SECONDS
+        pool = self._slow_credit if is_slow else self._credit
+        if pool.acquire(call, size_bytes - limits.STREAM_WINDOW_BYTES):
+            self._end_wait(call)
             return True
-        self._waiting[call] = None
+        if call not in self._waiting:
+            loop = call.server.loop
+            left_s = math.inf if call.deadline is None else call.deadline - loop.time()
+            wait_s = min(left_s * WAIT_SHARE, REQUEST_WAIT_S_MAX)
+            timer = loop.call_later(wait_s, reject, call, no_memory_for_request())
+            self._waiting[call] = _Wait(is_slow, timer)
         return False
 
+    def _end_wait(self, call: kvwire.ServerCall) -> None:
+        if call in self._waiting:
+            self._waiting.pop(call).timer.cancel()
+
     def _on_done(self, call: kvwire.ServerCall, _: object) -> None:
-        self._waiting.pop(call, None)
+        self._end_wait(call)
         self._windows.release(call)
-        if call in self._credit.sizes:
-            self._credit.release(call)
-            for waiting in list(self._waiting):
-                waiting.replenish()
+        for pool in (self._credit, self._slow_credit):
+            if call in pool.sizes:
+                pool.release(call)
+                for waiting in list(self._waiting):
+                    waiting.replenish()

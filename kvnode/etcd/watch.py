@@ -258,7 +258,7 @@ class WatchStream:
         )
 
     def _add(self, watch: Watch) -> None:
-        self._manager.check_limits(1, watch.size_bytes, self.user)
+        self._manager.check_limits(1, watch.size_bytes, self.user, is_resumed=watch.asked.start_revision > 0)
         group = self._manager.watcher_group(self._shard)
         keyspace = self._local_keyspace()
         if group is not None and keyspace is not None:

@@ -140,7 +140,7 @@ class WatchManager(Subsystem):
             shards = [self.shard_map.shard_of(request.key)]
         else:
             shards = shards_of_prefix(request.prefix, self.shard_map.shards)
-        self.check_limits(len(shards), request.ByteSize(), user)
+        self.check_limits(len(shards), request.ByteSize(), user, is_resumed=bool(request.resume))
         return shards
 
     async def wait_to_parse(self, request: kv_pb2.WatchRequest, user: str) -> None:
@@ -148,16 +148,24 @@ class WatchManager(Subsystem):
         if work := session.work_of(request.session) + session.work_of(request.resume):
             await self.work_queue.reserve(user, "session token", work)
 
-    def check_limits(self, count: int, size_bytes: int, user: str) -> None:
-        """Raise `Overloaded` unless `count` more shard watches with requests of this size fit."""
+    def check_limits(self, count: int, size_bytes: int, user: str, *, is_resumed: bool) -> None:
+        """Raise `Overloaded` unless `count` more shard watches with requests of this size fit.
+
+        The refusal of a new watch reaches its application, but that of a resumed one only makes it stale.
+        Resumed watches therefore have a reserve.
+        """
         count_max = self.memory.watches_max
         size_max = self.memory.watch_requests_bytes
+        if is_resumed:
+            count_max = self.memory.with_resumed_watches(count_max)
+            size_max = self.memory.with_resumed_watches(size_max)
         if user and self._count_by_user[user] < limits.WATCHES_RESERVED_PER_USER:
             count_max += count_max // 10
             size_max += size_max // 10
-        limits.admit(self.count + count, count_max, "shard watches are open", node=self.me)
+        what = "watches fit into node.memory_bytes, counting each once per shard"
+        limits.admit(self.count + count, count_max, what, node=self.me)
         size = self._requests_size_bytes + size_bytes
-        limits.admit(size, size_max, "bytes of watch requests are in use", node=self.me)
+        limits.admit(size, size_max, "bytes of watch requests fit into node.memory_bytes", node=self.me)
 
     def count_watches(self, count: int, size_bytes: int, user: str) -> None:
         """Count shard watches against the limits. Negative numbers release them."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import copy
+import logging
+import math
 import random
 import time
 from collections.abc import Callable, Iterable
@@ -12,10 +14,14 @@ from kvclient._async.topology import TopologyFetcher
 from kvclient._backend import async_ as _backend
 from kvclient._backend.channels import WATCH_OPTIONS
 from kvclient._routing import REFRESH_REASONS, Router
-from kvclient.errors import ClientClosed, KvError, Unavailable
+from kvclient.errors import ClientClosed, KvError, Overloaded, Unavailable
 from kvclient.uri import ClusterUri
 from kvcommon.status import CONNECT_FAILED
 from kvcommon.watch_client import STEP_S, OnEnd, OnResponse, ShardWatch, WatchMultiplexer
+
+logger = logging.getLogger("kvclient")
+
+WARNING_INTERVAL_S = 60.0
 
 
 class WatchStreams:
@@ -42,6 +48,7 @@ class WatchStreams:
         self._task: _backend.Task | None = None
         self._wakeup = _backend.Condition(self.mutex)
         self._is_closed = False
+        self._warned_at = -math.inf
 
     def ensure_running(self) -> None:
         """Start the background task before watches are added. The mutex must be held."""
@@ -159,5 +166,8 @@ class WatchStreams:
 
     def _on_failure(self, error: KvError) -> None:
         self._wakeup.notify_all()
+        if isinstance(error, Overloaded) and time.monotonic() >= self._warned_at + WARNING_INTERVAL_S:
+            self._warned_at = time.monotonic()
+            logger.warning("a watch or mirror receives no changes until a node accepts it: %s", error)
         if error.reason in REFRESH_REASONS and error.reason != CONNECT_FAILED:
             self._topology.refresh_soon()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
@@ -11,12 +12,22 @@ import grpc
 import pytest
 
 import kvwire
-from kvnode.api.wire_limits import WireLimits
+from kvnode.api.wire_limits import SAMPLE_BYTES, SLOW_SECONDS, WireLimits
 from kvnode.grpc_status import finish
 from kvnode.memory_budget import MIB, SIZE_BYTES_ADVISED, SIZE_BYTES_MIN, MemoryBudget
+from kvwire.core import frames
+from kvwire.core.hpack import encode
+from kvwire.core.limits import FRAME_SIZE_BYTES_MAX, STREAM_WINDOW_BYTES
 from kvwire.core.memory_quota import MemoryQuota
+from kvwire.core.stream import framed
 
 BUDGET = MemoryBudget(SIZE_BYTES_ADVISED)
+
+
+@pytest.fixture(autouse=True)
+def _no_upload_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a busy machine from making the uploads slow."""
+    monkeypatch.setattr("kvnode.api.wire_limits.SLOW_SECONDS", math.inf)
 
 
 class Service:
@@ -59,6 +70,22 @@ class Service:
         self._cleanup.push_async_callback(channel.close)
         return channel
 
+    async def start_slow_upload(self, size_bytes: int) -> None:
+        """Send the first window of a request too slowly, and never send the rest."""
+        reader, writer = await asyncio.open_connection("127.0.0.1", self._port)
+        self._cleanup.callback(writer.close)
+        fields = {":method": "POST", ":scheme": "http", ":path": "/s/Hold", ":authority": "test"}
+        fields |= {"content-type": "application/grpc", "te": "trailers"}
+        block = b"".join(encode(name.encode(), value.encode()) for name, value in fields.items())
+        writer.write(frames.PREFACE + frames.settings([]))
+        await reader.read(1)
+        writer.write(frames.frame(frames.SETTINGS, frames.ACK, 0))
+        writer.write(frames.frame(frames.HEADERS, frames.END_HEADERS, 1, block))
+        request = framed(bytes(size_bytes))
+        for offset in range(0, STREAM_WINDOW_BYTES, FRAME_SIZE_BYTES_MAX):
+            writer.write(frames.frame(frames.DATA, 0, 1, request[offset : offset + FRAME_SIZE_BYTES_MAX]))
+            await asyncio.sleep(0.05)
+
     async def close(self) -> None:
         await self._cleanup.aclose()
         await self.server.stop(None)
@@ -87,6 +114,27 @@ async def test_large_requests_wait_for_earlier_ones_to_end_and_all_succeed() -> 
         await channel.unary_unary("/s/Exempt")(bytes(11 * MIB))
         await service.connect().unary_unary("/s/Quick")(bytes(11 * MIB))
         assert service.held_max == 3
+        service.may_respond.set()
+        await asyncio.gather(*calls)
+
+
+async def test_slow_uploads_do_not_block_a_fast_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with serving(WireLimits(BUDGET)) as service:
+        with monkeypatch.context() as slow:
+            slow.setattr("kvnode.api.wire_limits.SLOW_SECONDS", SLOW_SECONDS)
+            await asyncio.gather(*(service.start_slow_upload(4 * MIB) for _ in range(12)))
+        assert service.server.buffered_bytes > 12 * SAMPLE_BYTES
+        await service.connect().unary_unary("/s/Quick")(bytes(MIB), timeout=10)
+
+
+async def test_request_that_gets_no_credit_is_rejected_before_its_deadline() -> None:
+    """After a timeout, the client could not know that its write has had no effect."""
+    async with serving(WireLimits(BUDGET)) as service:
+        channel = service.connect()
+        calls = start(channel, 3, 4 * MIB)
+        await service.until_held(3)
+        with pytest.raises(grpc.aio.AioRpcError, match=r"node\.memory_bytes"):
+            await channel.unary_unary("/s/Quick")(bytes(MIB), timeout=2)
         service.may_respond.set()
         await asyncio.gather(*calls)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -13,7 +14,8 @@ import grpc
 import pytest
 
 from kvapi.v1 import kv_pb2
-from kvclient import AsyncClient
+from kvclient import AsyncClient, AsyncWatch, errors
+from kvnode import limits
 from kvnode.environment import Environment
 from kvnode.errors import Overloaded
 from kvnode.memory_budget import MIB, SIZE_BYTES_MIN
@@ -58,9 +60,51 @@ async def test_reserves_for_unread_responses_end_at_the_budget(
 @on_simulated_cluster(nodes=1)
 async def test_watches_are_limited_by_the_budget(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     watches = cluster.node("n1").serving.watches
-    watches.check_limits(800, 0, "")
+    watches.check_limits(800, 0, "", is_resumed=False)
     with pytest.raises(Overloaded):
-        watches.check_limits(2_000, 0, "")
+        watches.check_limits(2_000, 0, "", is_resumed=True)
+
+
+async def fill_with_watches(kv: AsyncClient, stack: AsyncExitStack) -> list[AsyncWatch[Any]]:
+    """Open watches of the prefix "k" until every node refuses another."""
+    watches = []
+    with suppress(errors.Overloaded):
+        while True:
+            watches.append(await stack.enter_async_context(kv.watch(prefix="k", timeout=2)))
+    assert watches
+    return watches
+
+
+@on_simulated_cluster()
+async def test_watches_at_their_limit_survive_a_failed_node_and_leave_room_for_locks(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "WATCHES_MAX", 24)
+    async with AsyncExitStack() as stack:
+        watches = await fill_with_watches(kv, stack)
+        cluster.nodes["n3"].kill()
+        await kv.put("k", "v")
+        assert all([await watch.next(10) for watch in watches])
+
+        async def use_lock() -> None:
+            async with kv.lock("lock", wait_timeout=10):
+                await asyncio.sleep(0.1)
+
+        await asyncio.gather(use_lock(), use_lock())
+
+
+@on_simulated_cluster(nodes=1)
+async def test_client_warns_about_a_refused_watch(
+    cluster: SimulatedCluster,
+    kv: AsyncClient,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.setattr(limits, "WATCHES_MAX", 8)
+    async with AsyncExitStack() as stack:
+        await fill_with_watches(kv, stack)
+    assert caplog.text.count("receives no changes until a node accepts it") == 1
+    assert "node.memory_bytes" in caplog.text
 
 
 @pytest.mark.interpreted

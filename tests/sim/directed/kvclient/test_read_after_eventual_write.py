@@ -26,13 +26,21 @@ async def _txn_range(kv: AsyncClient, key: str) -> Any:
     return (await kv.txn().then(Range(prefix=key)).commit()).results[0].items
 
 
+async def _run_in_transaction(kv: AsyncClient, key: str) -> bool:
+    async def body(txn: Any) -> bool:
+        assert await txn.get(key)
+        return True
+
+    return await kv.run_in_transaction(body)
+
+
 READS: dict[str, Callable[[AsyncClient, str], Awaitable[Any]]] = {
     "get": lambda kv, key: kv.get(key),
     "get_many": _get_many,
     "count": lambda kv, key: kv.count(prefix=key),
     "get in a transaction": _txn_get,
     "range in a transaction": _txn_range,
-    "run_in_transaction": lambda kv, key: kv.run_in_transaction(lambda txn: txn.get(key)),
+    "run_in_transaction": _run_in_transaction,
 }
 
 
