@@ -25,7 +25,7 @@ jobs:
           python-version: ${{ matrix.python }}
       - run: make test PYTHON=python
       - run: make demo
-      - run: make test ONLY="wire fuzz unit-slow unit-compiled simulator"
+      - run: make test ONLY="wire fuzz unit-slow unit-compiled simulator directed"
       - name: Run real clusters on the compiled wheel
         run: |
           export PYTHONSAFEPATH=1 PATH="$PWD/.venv-wheel/bin:$PWD/.venv/bin:$PATH"

@@ -2,7 +2,7 @@
 # nodes in one data center with SSDs and the default configuration. Critical alerts should page an operator,
 # and warnings can wait for working hours.
 #
-# To validate the rules, run `promtool check rules alerts.yml` and `promtool test rules alerts.test.yml`.
+# To validate the rules, run `promtool check rules alerts.yml` and `promtool test rules *.test.yml`.
 groups:
   - name: kvnode-ratios
     rules:

@@ -106,11 +106,13 @@ def test_parts_of_a_group_cover_all_its_files(group: Group) -> None:
 
 
 def test_summary_names_the_incomplete_groups_and_the_command_for_the_changed_ones() -> None:
-    first, *others = [group.name for group in GROUPS if group.smoke]
-    notes = omissions(for_turn(GROUPS, 0), [f"tests/{first}/file", "mkdocs.yml"])
+    first = "frameworks"
+    others = [group.name for group in GROUPS if group.smoke and group.name != first]
+    groups = for_turn(GROUPS, [group.name for group in turns_of(GROUPS)].index(first))
+    notes = omissions(groups, [f"tests/{first}/file", "mkdocs.yml"])
     assert f": {', '.join(others)}." in notes[0]
     assert 'ONLY="site"' in notes[1]
-    assert f'ONLY="{" ".join(others)}"' in omissions(for_turn(GROUPS, 0), None)[1]
+    assert f'ONLY="{" ".join(others)}"' in omissions(groups, None)[1]
     assert first in omissions(with_needs(GROUPS, ["style"]), [])[0]
 
 

@@ -45,10 +45,15 @@ def test_nodes_of_test_clusters_run_the_compiled_wheels() -> None:
     assert {path.relative_to(VENV).parts[3] for path in compiled} >= {"kvnode", "kvwire"}
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("scenario", "seed"),
-    [("crashes", "3"), ("transactions", "42"), ("watches", "1"), ("expiry", "1"), ("keyspaces", "1")],
+    [
+        pytest.param("crashes", "3", marks=pytest.mark.smoke),
+        pytest.param("transactions", "42", marks=pytest.mark.smoke),
+        ("watches", "1"),
+        ("expiry", "1"),
+        ("keyspaces", "1"),
+    ],
 )
 def test_compiled_nodes_do_the_same_as_interpreted_ones_in_the_simulator(scenario: str, seed: str) -> None:
     """The traces have the same hash, so every message is the same."""

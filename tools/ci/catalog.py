@@ -121,6 +121,7 @@ LOWEST = (
 )
 """These tests exercise every direct dependency."""
 SIMULATOR_BUILD = "tests/sim/test_compiled_build.py"
+DIRECTED = f"{IN_BACKGROUND} {PYTEST} {BY_TEST} 2"
 PINS = ("constraints.txt", "pyproject.toml", "client/pyproject.toml")
 
 REMAINING = (
@@ -143,6 +144,7 @@ REMAINING = (
         f"{PYTEST} tests/kubernetes",
         variables=SOURCES,
         smoke=f"{PYTEST} -m smoke tests/kubernetes",
+        parts=_parts(f"{PYTEST} tests/kubernetes", "kubernetes", 2, "smoke"),
         own_files=(
             "tests/kubernetes/*",
             "deploy/helm/*",
@@ -201,8 +203,17 @@ REMAINING = (
     Group(
         "simulator",
         COMPUTING,
-        f"{IN_BACKGROUND} {PYTEST} {BY_TEST} 2 --ignore={SIMULATOR_BUILD} tests/sim",
+        f"{IN_BACKGROUND} {PYTEST} {BY_TEST} 2 --ignore={{{SIMULATOR_BUILD},tests/sim/directed}} tests/sim",
         variables=SOURCES,
+    ),
+    # The smoke test is what `unit-compiled` leaves out, so every directed test runs on one of the builds.
+    Group(
+        "directed",
+        COMPUTING,
+        f"{DIRECTED} tests/sim/directed",
+        variables=SOURCES,
+        smoke=f"{DIRECTED} -m 'slow or interpreted' tests/sim/directed",
+        keeps_lane=True,
     ),
     Group(
         "simulator-build",
@@ -264,7 +275,13 @@ REMAINING = (
     ),
     _deployment("power", "kvnode/storage/*", "client/kvcommon/portable.py", "constraints.txt:lmdb"),
     _deployment(
-        "systemd", "systemd/*", "deploy/debian/*", "tools/deb.py", "docs/operations/*", "kvnode/process/*"
+        "systemd",
+        "systemd/*",
+        "deploy/debian/*",
+        "tools/deb.py",
+        "docs/operations/*",
+        "kvnode/process/*",
+        parts=3,
     ),
     _deployment(
         "containers",

@@ -188,10 +188,13 @@ def promtool() -> str:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
-    ["check rules alerts.yml", "test rules alerts.test.yml", "check config prometheus.yml"],
+    [
+        "check rules alerts.yml",
+        "test rules alerts.test.yml alerts.hours.test.yml",
+        "check config prometheus.yml",
+    ],
     ids=lambda each: each[:10],
 )
-@pytest.mark.slow
 def test_promtool_accepts_rules_and_config(promtool: str, command: str) -> None:
     done = subprocess.run([promtool, *command.split()], cwd=ALERTS.parent, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

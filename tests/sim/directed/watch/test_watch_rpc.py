@@ -188,7 +188,7 @@ async def test_large_requests_take_bounded_memory_and_time(
     """The node does not echo unknown origins, and counts stored requests against a limit (invariant 21)."""
     origins = [{"node": f"x{number}", "sequence": 1} for number in range(500)]
     token = kv_pb2.SessionToken(positions=[{"revision": 1, "origins": origins}]).SerializeToString()
-    monkeypatch.setattr(limits, "WATCH_REQUESTS_SIZE_BYTES_MAX", 2 * len(token))
+    monkeypatch.setattr(limits, "WATCH_REQUESTS_SIZE_BYTES_MAX", len(token))
     call = cluster.stub("n1").Watch()
     for _ in range(2):
         assert (
