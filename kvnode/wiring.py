@@ -444,8 +444,8 @@ def _build_headers(
         clock=core.clock.now,
         observe=core.clock.observe,
         incarnations=incarnations,
-        check_incarnation=lambda peer, boot_id, address: membership().addresses.check_incarnation(
-            peer, boot_id, address
+        check_incarnation=lambda peer, boot_id, address, is_response: (
+            membership().addresses.check_incarnation(peer, boot_id, address, is_response)
         ),
     )
 
@@ -573,7 +573,9 @@ def build_serving(
     push_after = config.transactions.push_after_ms / 1000
     two_phase: TwoPhaseCommit = TwoPhaseCommit(me, services, peers.relay, now, push_after, env.rng, recorder)
     instrumentation = RpcInstrumentation(recorder, core.telemetry.tracing)
-    opener = WatcherOpener(router, driver, replicas, core.shard_map, local.locks, proposer.check_generation)
+    opener = WatcherOpener(
+        router, local, driver, replicas, core.shard_map, local.locks, proposer.check_generation
+    )
     watches = WatchManager(
         me,
         local,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import math
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any, NamedTuple, TypeGuard
 
@@ -17,7 +17,7 @@ from kvapi.v1 import cluster_pb2, kv_pb2
 from kvclient._lanes import NO_GROUP, OPEN_TRANSACTION, kind_of
 from kvclient.errors import InvalidArgument, KvError
 from kvclient.types import Consistency, ConsistencyLike, Duration, StrOrBytes
-from kvcommon.hashing import anchor_key, shard_of
+from kvcommon.hashing import anchor_key
 
 _STRONG = Consistency.STRONG  # Looking up an enum member costs as much as reading a clock.
 _EVENTUAL = Consistency.EVENTUAL
@@ -354,18 +354,6 @@ def txn_call(
     if turn:
         call.kind = OPEN_TRANSACTION
     return call
-
-
-def barrier_calls(keys: Iterable[bytes], shards: int) -> list[Call]:
-    """Build transactions that only compare the keys, and thus wait for the client's eventual writes."""
-    by_shard: dict[int, list[kv_pb2.Compare]] = {}
-    for key in keys:
-        by_shard.setdefault(shard_of(key, shards), []).append(kv_pb2.Compare(key=key, exists=True))
-    return [
-        txn_call(compares[first : first + TXN_OPERATIONS_MAX], (), ())
-        for compares in by_shard.values()
-        for first in range(0, len(compares), TXN_OPERATIONS_MAX)
-    ]
 
 
 def _written_once(branch: str, operations: Sequence[kv_pb2.BatchOperation]) -> set[bytes]:

@@ -17,15 +17,12 @@ from google.protobuf.message import DecodeError
 from kvapi.v1 import kv_pb2
 from kvclient._requests import token_bytes
 from kvclient.errors import SessionInvalid
-from kvcommon.hashing import shard_of
+from kvcommon.hashing import filter_of, shard_of
 
 SEEN_NODES_MAX: Final = 16
 """The number of origins that a server accepts in `PutRequest.seen`."""
 RECENT_S: Final = 1.0
-"""A strong read waits for its client's eventual write until this long after the write's acknowledgement.
-
-A healthy cluster needs a few milliseconds. Without a bound, one failed node would fail reads (invariant 34).
-"""
+"""For this long, strong reads name an eventual write of their keys. It normally is in the log much sooner."""
 _PRUNED_FROM: Final = 64
 """The number of a node's remembered keys at which the client first looks for sequenced ones."""
 _STRONG: Final[int] = kv_pb2.CONSISTENCY_STRONG
@@ -183,6 +180,20 @@ class _NodeSeen:
             }
             self._prune_at = _PRUNED_FROM + 2 * len(self.own)
 
+    def recent(self, keys: list[bytes], now: float) -> kv_pb2.OriginPosition | None:
+        """Return the position of the client's recent writes of these keys, or None if there are none."""
+        sequence = 0
+        written = 0
+        for key in keys:
+            write = self.own.get(key)
+            if write is not None and write[2] > now and write[0] == self.incarnation:
+                sequence = max(sequence, write[1])
+                written |= filter_of(key)
+        if not sequence:
+            return None
+        node: str = self.message.node
+        return kv_pb2.OriginPosition(node=node, incarnation=self.incarnation, sequence=sequence, keys=written)
+
 
 class _ShardSeen:
     def __init__(self, shard: int, generation: int) -> None:
@@ -218,11 +229,11 @@ def _keys_of(request: kv_pb2.TxnRequest) -> list[bytes]:
     return list(dict.fromkeys(keys))
 
 
-def _read_by(request: Any) -> tuple[list[bytes], list[kv_pb2.RangeRequest]]:
+def _read_by(request: Any) -> tuple[list[bytes], list[Any]]:
     """Return the keys and the ranges that a request reads."""
-    if isinstance(request, kv_pb2.GetRequest):
+    if isinstance(request, (kv_pb2.GetRequest, kv_pb2.WatchRequest)) and request.key:
         return [request.key], []
-    if isinstance(request, kv_pb2.RangeRequest):
+    if isinstance(request, (kv_pb2.RangeRequest, kv_pb2.WatchRequest)):
         return [], [request]
     if isinstance(request, kv_pb2.TxnRequest):
         operations = [*request.then, *request.otherwise]
@@ -231,8 +242,10 @@ def _read_by(request: Any) -> tuple[list[bytes], list[kv_pb2.RangeRequest]]:
     return [], []
 
 
-def _is_in(key: bytes, bounds: kv_pb2.RangeRequest) -> bool:
-    return key.startswith(bounds.prefix) and bounds.start <= key and (not bounds.end or key < bounds.end)
+def _is_in(key: bytes, bounds: Any) -> bool:
+    start: bytes = bounds.start
+    end: bytes = bounds.end
+    return key.startswith(bounds.prefix) and start <= key and (not end or key < end)
 
 
 class ClientSeen:
@@ -320,34 +333,19 @@ class ClientSeen:
             if seen.nodes:
                 self.fill(request.seen.add(), shard, keys)
 
-    def recent_writes(self, requests: Sequence[Any], shards: int, now: float) -> dict[bytes, float]:
-        """Return the keys that the requests read and that have a recent write, with the end of that time."""
-        found: dict[bytes, float] = {}
+    def recent_token(self, request: Any, shards: int) -> bytes:
+        """Return a session token that names the client's recent eventual writes of what a request reads."""
+        now = time.monotonic()
+        keys, ranges = _read_by(request)
+        token = kv_pb2.SessionToken()
         with self._mutex:
-            for request in requests:
-                keys, ranges = _read_by(request)
-                for bounds in ranges:
-                    nodes = [node for seen in self._shards.values() for node in seen.nodes.values()]
-                    keys += [key for node in nodes for key in node.own if _is_in(key, bounds)]
-                for key in keys:
-                    for node in self._nodes_of(key, shards):
-                        write = node.own.get(key)
-                        if write is not None and write[2] > found.get(key, now):
-                            found[key] = write[2]
-        return found
-
-    def on_awaited(self, request: kv_pb2.TxnRequest) -> None:
-        """Forget the writes that a successful transaction has awaited, because they are no longer pending."""
-        with self._mutex:
-            for position in request.seen[:]:
-                seen = self._shards.get(position.shard)
-                for awaited in position.awaited[:]:
-                    write = awaited.write
-                    node = None if seen is None else seen.nodes.get(write.node)
-                    if node is not None and (last := node.own.get(awaited.key)) is not None:
-                        if not _follows(last[0], last[1], write.incarnation, write.sequence):
-                            del node.own[awaited.key]
-
-    def _nodes_of(self, key: bytes, shards: int) -> list[_NodeSeen]:
-        seen = self._shards.get(shard_of(key, shards))
-        return [] if seen is None else list(seen.nodes.values())
+            by_shard: dict[int, list[bytes]] = {shard: [] for shard in self._shards} if ranges else {}
+            for key in keys:
+                by_shard.setdefault(shard_of(key, shards), []).append(key)
+            for shard, wanted in by_shard.items():
+                seen = self._shards.get(shard)
+                for node in [] if seen is None else list(seen.nodes.values()):
+                    scanned = [key for bounds in ranges for key in node.own if _is_in(key, bounds)]
+                    if (origin := node.recent(wanted + scanned, now)) is not None:
+                        token.positions.add(shard=shard, origins=[origin])
+        return token.SerializeToString()

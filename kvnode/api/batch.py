@@ -122,6 +122,8 @@ class Batch(Operation[bytes]):
             self.services.proposer.check_generation(get.session)
         except KvnodeError:
             return False
+        if get.consistency == STRONG and len(get.session):
+            return not session.own_origins(get.session, self.services.shard_map.shard_of(get.key), [get.key])
         return get.consistency in (STRONG, EVENTUAL)
 
     def _add_to_group(

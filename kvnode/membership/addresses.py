@@ -135,13 +135,14 @@ class Addresses(Subsystem):
         link = self._reachability.links[name]
         return route.address not in (route.mapped, link.advertised) and link.answered_at <= route.kept_until
 
-    def check_incarnation(self, peer: NodeName, boot_id: int, advertised: str) -> None:
-        """Reject a peer's new incarnation at another address while the old one may still run (invariant 22).
+    def check_incarnation(self, peer: NodeName, boot_id: int, advertised: str, is_response: bool) -> None:
+        """Reject a peer's new incarnation while the old one may still run (invariant 22).
 
         Args:
             peer: The member's name.
             boot_id: The random id of the new incarnation. See `runtime.incarnations`.
             advertised: The "host:port" of the new incarnation.
+            is_response: True if the new incarnation has answered a call of this node.
 
         Raises:
             StaleDataDir: The old incarnation responded after the new one appeared. A data directory never has
@@ -152,14 +153,16 @@ class Addresses(Subsystem):
         route = self._routes[peer]
         link = self._reachability.links[peer]
         previous = link.advertised or route.mapped
-        if advertised == previous:
-            return
         now = self.loop.time()
+        # A cloned machine may advertise its original's address. Only a call to it tells them apart.
+        is_answering = not link.is_failing and now - link.answered_at <= self._reachability.patience
+        if advertised == previous and (is_response or not is_answering):
+            return
         if route.claim is None or route.claim[0] != boot_id:
             route.claim = boot_id, now
         if link.answered_at > route.claim[1]:
             raise StaleDataDir(
-                f"{peer} runs at {previous}, so the data directory at {advertised} is a copy. "
+                f"{peer} runs at {previous}, so the data directory that has just started is a copy. "
                 f"Delete the copy and never start it again. To move {peer}, stop it first, "
                 "and then copy its data directory",
                 node=peer,

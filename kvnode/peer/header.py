@@ -73,7 +73,7 @@ class PeerHeaders:
         clock: Callable[[], Hlc],
         observe: Callable[[Hlc], bool],
         incarnations: IncarnationTracker,
-        check_incarnation: Callable[[NodeName, int, str], None],
+        check_incarnation: Callable[[NodeName, int, str, bool], None],
     ) -> None:
         self.me = me
         self.cluster_id = cluster_id
@@ -185,7 +185,7 @@ class PeerHeaders:
             and message.address
             and self.incarnations.is_new(header.from_uid, header.from_incarnation, boot_ids, accepted)
         ):
-            self._check_start(sender, boot_ids[-1], message.address)
+            self._check_start(sender, boot_ids[-1], message.address, isinstance(message, HeartbeatResponse))
         try:
             self.incarnations.check(sender, header.from_uid, header.from_incarnation, boot_ids, accepted)
         except Unavailable:

@@ -275,7 +275,7 @@ class _Part(ShardRead["_Part"]):
             part,
             self._on_forwarded,
             is_write=False,
-            is_parked=request.consistency == SESSION,
+            is_parked=request.consistency == SESSION or bool(self.read.own_writes),
         )
 
     def _on_forwarded(self, response: bytes) -> None:

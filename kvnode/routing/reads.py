@@ -94,6 +94,11 @@ class ShardRead(Operation[R]):
 
     def _wait_for_session(self, replica: Replica) -> None:
         self.read.has_waited_for_session = True
+        if writes := self.read.own_writes:
+            self.context.check_may_block("its client's earlier eventual writes")
+            self.park_until_next_task()
+            self.wait(partial(self.services.local.wait_for_own_writes, replica, writes, self.context))
+            return
         now = self.services.driver.time()
         # The leader cannot forward the read, so it waits for all of the remaining time.
         share = SESSION_WAIT_SHARE if self.context.may_forward and not replica.is_leader else 1.0
@@ -191,7 +196,8 @@ class Get(ShardRead[bytes]):
     def forward_to(self, node: NodeName) -> None:
         """Forward the get."""
         request = self._request
-        may_wait = request.consistency == SESSION or (request.turn is not None and request.turn.wait)
+        has_turn = request.turn is not None and request.turn.wait
+        may_wait = request.consistency == SESSION or has_turn or bool(self.read.own_writes)
         self.forward(
             self.read.shard, node, "Get", request.encode(), self.finish, is_write=False, is_parked=may_wait
         )

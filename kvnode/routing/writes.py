@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from kvcommon.hashing import filter_of
 from kvnode.codec.messages import (
     AwaitedWrite,
     BatchOperation,
@@ -436,7 +437,7 @@ class EventualWrite(Operation[bytes]):
             None,
             {replica.me: write.sequence},
             write.hlc,
-            session.filter_of(write.key),
+            filter_of(write.key),
         )
         served.sequence = write.sequence
         served.incarnation = write.origin.incarnation

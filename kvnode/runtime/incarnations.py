@@ -65,7 +65,7 @@ def stale_copy_error(name: NodeName, loss: str) -> StaleDataDir:
     """Return the error that stops node `name`. `loss` says what its directory lacks."""
     return StaleDataDir(
         f"{name} is using a stale copy of its data directory, which {loss}. Never start this copy again. "
-        f"If the current directory is lost, start {name} with an empty one, then run: "
+        f"If the current directory is lost or is rejected too, start {name} with an empty one, then run: "
         f"kvctl node replace {name}",
         node=name,
     )

@@ -530,6 +530,20 @@ class Space:
         return self.measured.usage.inactive_bytes > max(0, self.headroom_bytes)
 
     @property
+    def wants_compaction(self) -> bool:
+        """True if writes or a snapshot do not fit, although the store's file has many free pages.
+
+        A large value needs consecutive pages, which scattered deletes do not leave.
+        """
+        usage = self.measured.usage
+        capacity = self.measured.capacity
+        return (
+            (self.measured.has_unusable_pages or self._driver.time() < self._stuck_until)
+            and not usage.has_old_reader
+            and usage.file_bytes > max(capacity.limit_bytes, usage.used_bytes + capacity.reserve_bytes)
+        )
+
+    @property
     def is_short_for_snapshots(self) -> bool:
         """True if snapshots must be received one at a time."""
         return self.is_full or self._driver.time() < self._stuck_until

@@ -11,6 +11,7 @@ from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.errors import Compacted, Unavailable
 from kvnode.protocol.two_phase_commit.locks import Interval
 from kvnode.routing import session
+from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.routing.router import Router
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
@@ -27,6 +28,7 @@ class WatcherOpener:
     """Creates the watchers of this node's replicas."""
 
     router: Router
+    local: LocalReplicas
     driver: Driver
     replicas: dict[Shard, Replica]
     shard_map: ShardMap
@@ -97,6 +99,10 @@ class WatcherOpener:
     ) -> None:
         """Wait until the replica has the changes that the watch must not miss, and their locks are free."""
         replica = group.replica
+        watched = Interval(watch_filter.start, watch_filter.end)
+        if request.consistency == STRONG and token is None:
+            if writes := session.own_origins(request.session, replica.shard, [request.key or watched]):
+                await self.local.wait_for_own_writes(replica, writes, context)
         now = self.driver.loop.time()
         start = token or session_position
         index = start.revision if start else 0
@@ -106,7 +112,6 @@ class WatcherOpener:
         if is_linearizable or replica.applied < index or group.staleness(now) > staleness_max(request):
             index = await self.router.read_index(replica, context)
             group.fresh_at = max(group.fresh_at, now)
-        watched = Interval(watch_filter.start, watch_filter.end)
         if token is not None:
             # Another replica has resolved these transactions, and the watch has received their events.
             voted = index if is_linearizable else min(token.voted, token.revision)

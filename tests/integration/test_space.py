@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -168,6 +168,26 @@ def test_kill_during_a_compaction_loses_nothing() -> None:
         assert not any(store.glob("copy-*"))
         assert kvctl(cluster, "node", "compact").returncode == 0
         assert kv.count(prefix="key/") == 60
+
+
+def test_large_values_fit_after_scattered_deletes() -> None:
+    """The free pages are not adjacent, so the node must compact its store."""
+    settings = {**SETTINGS, "storage.quota_bytes": 24 * MIB}
+    with start_cluster(1, settings, shards=1) as cluster, harness.connect_sync(cluster) as kv:
+        fill(cluster, kv, 15_000)
+        keys = [item.key for item in kv.range(prefix="fill/", keys_only=True)]
+        kv.delete_many([key for number, key in enumerate(keys) if number % 4], timeout=60)
+        remaining = status(cluster).store_limit_bytes // 2 // 500_000
+
+        def are_written() -> bool:
+            nonlocal remaining
+            with suppress(NoSpace):
+                kv.put(f"large/{remaining}", bytes(500_000))
+                remaining -= 1
+            return not remaining
+
+        harness.until(are_written, 60, "the large values")
+        harness.until(lambda: not status(cluster).store_full, what="room")
 
 
 def test_writes_resume_after_scattered_deletes() -> None:

@@ -23,9 +23,11 @@ SMALL = {
     'cpu: "1"': "cpu: 250m",
     "memory: 1Gi": "memory: 256Mi",
     # The health checks would fail whenever other tests take the processor from one node.
+    # The volumes are too small for the default WAL, and count against the memory limit.
     "config: {}": (
         "config: {failure_detection: "
-        "{degraded_disk_ms: 0, degraded_event_loop_ms: 0, degraded_network_ms: 0}}"
+        "{degraded_disk_ms: 0, degraded_event_loop_ms: 0, degraded_network_ms: 0}, "
+        "storage: {segment_size_bytes: 1048576, log_size_bytes: 4194304, ballast_size_bytes: 1048576}}"
     ),
     "healthTimeoutSeconds: 60": "healthTimeoutSeconds: 240",
     # A scheduled backup of the empty cluster would change what a restore finds.

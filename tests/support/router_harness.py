@@ -139,7 +139,7 @@ def make_headers(me: str) -> PeerHeaders:
         clock=lambda: 1,
         observe=lambda hlc: True,
         incarnations=IncarnationTracker(known, lambda: None),
-        check_incarnation=lambda peer, boot_id, address: None,
+        check_incarnation=lambda peer, boot_id, address, is_response: None,
     )
 
 

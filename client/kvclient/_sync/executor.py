@@ -40,7 +40,6 @@ from kvclient._requests import (
     TXN,
     TXN_READ_ONLY,
     Call,
-    barrier_calls,
     unite_kinds,
 )
 from kvclient._routing import Router
@@ -81,7 +80,6 @@ class Executor:
         self._tracing = tracing
         self._durations = durations
         self._rng = rng
-        self._timeout_s = uri.timeout
         self.fails_fast = uri.fail_fast
         self.request_ids = RequestIds(_backend.Mutex())
         self.pool = ConnectionPool(uri, router.health)
@@ -97,8 +95,6 @@ class Executor:
         calls = (call,)
         permit = Permit(calls, until)
         try:
-            if call.strong and call.started < self._seen.recent_until:
-                self._await_own_writes(calls, until)
             if _backend.DEFERS_ADMISSION or not self.limiter.try_acquire(permit):
                 self.limiter.acquire(permit)
             call.skips_queue = permit.concurrency <= self._unbatched_max
@@ -138,8 +134,6 @@ class Executor:
         unite_kinds(calls)
         permit = Permit(calls, until)
         try:
-            if started < self._seen.recent_until:
-                self._await_own_writes(calls, until)
             self.limiter.acquire(permit)
             self._run_attempts(calls, self.pool, permit, is_batch=True)
         except BaseException as error:
@@ -154,28 +148,6 @@ class Executor:
                 span.attributes["kvnode.batch.failed"] = failed
             span.end(max(call.attempts for call in calls), None)
         return [call.result for call in calls]
-
-    def _await_own_writes(self, calls: Sequence[Call], until: float) -> None:
-        """Wait until the recent eventual writes of the keys that strong calls read are in the log.
-
-        The wait takes at most half of the time that the calls have, and they proceed whatever its outcome.
-        """
-        shard_map = self._router.map
-        if shard_map is None:
-            return
-        now = time.monotonic()
-        requests = [call.request for call in calls if call.strong and call.method in _READS]
-        recent = self._seen.recent_writes(requests, shard_map.shards, now) if requests else None
-        if not recent:
-            return
-        deadline = min(max(recent.values()), now + (min(until, now + self._timeout_s) - now) / 2)
-        barriers = barrier_calls(recent, shard_map.shards)
-        for barrier in barriers:
-            barrier.deadline = deadline
-        self._run_attempts(barriers, self.pool, None, is_batch=True)
-        for barrier in barriers:
-            if not isinstance(barrier.result, KvError):
-                self._seen.on_awaited(barrier.request)
 
     def _run_attempts(
         self, calls: Sequence[Call], pool: ConnectionPool, permit: Permit | None, *, is_batch: bool
@@ -224,8 +196,12 @@ class Executor:
                     self.request_ids.end(call)
 
     def _begin(self, calls: Sequence[Call]) -> None:
-        """Give each strong write its request id, and tell writes and comparisons what the client has seen."""
+        """Give each strong write its request id, and tell the requests what the client has seen."""
         for call in calls:
+            if call.started < self._seen.recent_until and call.strong and call.method in _READS:
+                shard_map = self._router.map
+                if shard_map is not None and not call.request.session:
+                    call.request.session = self._seen.recent_token(call.request, shard_map.shards)
             if call.executes_once:
                 self.request_ids.begin(call)
             if call.method.is_write and (self._seen.has_pending or not call.strong):

@@ -35,7 +35,7 @@ def make_headers(me: str = "a", cluster_map: ClusterMap = MAP, **fields: Any) ->
         "uid": f"uid-{me}",
         "incarnation": 2,
         "incarnations": IncarnationTracker({"uid-b": Incarnation(2, BOOT_ID)}, lambda: None),
-        "check_incarnation": lambda peer, mark, address: None,
+        "check_incarnation": lambda peer, boot_id, address, is_response: None,
         **fields,
     }
     return PeerHeaders(

@@ -170,6 +170,20 @@ def test_restart_knows_which_records_are_flushed() -> None:
     assert opened(disk)[0].live_bytes == wal.live_bytes < KIB
 
 
+def test_eventual_write_during_a_flush_outlives_it() -> None:
+    disk = SimulatedDisk(random.Random(1))
+    wal, _ = opened(disk)
+    wal.write([EntryRecord(0, 1, 1, 1, bytes(KIB))])
+    wal.begin_flush()
+    accepted = EventualRecord(0, b"accepted")
+    wal.write([accepted])
+    for index in range(2, 7):  # These fill the segment of the eventual write.
+        wal.write([EntryRecord(0, index, 1, 1, bytes(3 * KIB))])
+    wal.truncate({0: 6})
+    wal.write([NodeRecord(1, b"")])
+    assert accepted in opened(disk)[1]
+
+
 def test_batch_beyond_the_bound_borrows_space_until_its_flush() -> None:
     disk = SimulatedDisk(random.Random(1))
     wal, _ = opened(disk)

@@ -159,15 +159,16 @@ def clone_heartbeat(cluster: SimulatedCluster, name: str, address: str) -> Heart
     return request
 
 
+@pytest.mark.parametrize("advertised", [NEW["n2"], OLD["n2"]])
 @on_simulated_cluster()
 async def test_clone_at_another_address_does_not_displace_the_running_member(
-    cluster: SimulatedCluster, kv: AsyncClient
+    cluster: SimulatedCluster, kv: AsyncClient, advertised: str
 ) -> None:
     """The cloned data directory is current, so its boot ids do not reveal it as a clone.
 
     The clone first gets a retryable error, and then an error that makes it exit.
     """
-    request = clone_heartbeat(cluster, "n2", NEW["n2"])
+    request = clone_heartbeat(cluster, "n2", advertised)
     node = cluster.node("n1")
     with pytest.raises(Unavailable, match="once it is known to have stopped"):
         await node.peer_handler.handle(copy.copy(request))
