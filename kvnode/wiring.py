@@ -573,9 +573,6 @@ def build_serving(
     push_after = config.transactions.push_after_ms / 1000
     two_phase: TwoPhaseCommit = TwoPhaseCommit(me, services, peers.relay, now, push_after, env.rng, recorder)
     instrumentation = RpcInstrumentation(recorder, core.telemetry.tracing)
-    opener = WatcherOpener(
-        router, local, driver, replicas, core.shard_map, local.locks, proposer.check_generation
-    )
     watches = WatchManager(
         me,
         local,
@@ -583,7 +580,7 @@ def build_serving(
         replicas,
         core.shard_map,
         proposer,
-        opener,
+        WatcherOpener(services),
         transport,
         recorder,
         min(config.watch.history_size_bytes, core.memory.events_bytes),

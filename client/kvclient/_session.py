@@ -8,7 +8,6 @@ Invariants:
 from __future__ import annotations
 
 import base64
-import time
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -17,12 +16,11 @@ from google.protobuf.message import DecodeError
 from kvapi.v1 import kv_pb2
 from kvclient._requests import token_bytes
 from kvclient.errors import SessionInvalid
-from kvcommon.hashing import filter_of, shard_of
 
 SEEN_NODES_MAX: Final = 16
 """The number of origins that a server accepts in `PutRequest.seen`."""
-RECENT_S: Final = 1.0
-"""For this long, strong reads name an eventual write of their keys. It normally is in the log much sooner."""
+NAMED_IN_RANGES_MAX: Final = 64
+"""The number of writes in a request's ranges up to which it names their keys, and not only their nodes."""
 _PRUNED_FROM: Final = 64
 """The number of a node's remembered keys at which the client first looks for sequenced ones."""
 _STRONG: Final[int] = kv_pb2.CONSISTENCY_STRONG
@@ -137,12 +135,8 @@ class SessionToken:
         self.positions[new.shard] = merged
 
 
-_OwnWrite = tuple[int, int, float]
-"""The incarnation and sequence number of a write, and the monotonic time until which it is recent."""
-
-
-def _follows(incarnation: int, sequence: int, other_incarnation: int, other_sequence: int) -> bool:
-    return incarnation > other_incarnation or (incarnation == other_incarnation and sequence > other_sequence)
+def _follows(incarnation: int, sequence: int, other: tuple[int, int]) -> bool:
+    return incarnation > other[0] or (incarnation == other[0] and sequence > other[1])
 
 
 class _NodeSeen:
@@ -153,8 +147,8 @@ class _NodeSeen:
         """The latest write, as a part of `_ShardSeen.message`."""
         self.incarnation = 0
         self.sequence = 0
-        self.own: dict[bytes, _OwnWrite] = {}
-        """The client's last write of each key that may be pending."""
+        self.own: dict[bytes, tuple[int, int]] = {}
+        """The incarnation and sequence number of the client's last write of each key that may be pending."""
         self._prune_at = _PRUNED_FROM
 
     def add(self, incarnation: int, sequence: int) -> None:
@@ -164,35 +158,23 @@ class _NodeSeen:
         if incarnation == self.incarnation and sequence > self.sequence:
             self.message.sequence = self.sequence = sequence
 
-    def on_written(self, key: bytes, sequence: int, served: kv_pb2.Served, recent_until: float) -> None:
+    def on_written(self, key: bytes, sequence: int, served: kv_pb2.Served) -> None:
         """Add a write of the client, and occasionally forget those that the node has seen in the log."""
         incarnation: int = served.incarnation
         self.add(incarnation, sequence)
         last = self.own.get(key)
-        if last is None or _follows(incarnation, sequence, last[0], last[1]):
-            self.own[key] = (incarnation, sequence, recent_until)
+        if last is None or _follows(incarnation, sequence, last):
+            self.own[key] = (incarnation, sequence)
         if len(self.own) >= self._prune_at and served.sequenced:
-            sequenced: int = served.sequenced
+            settled: tuple[int, int] = (incarnation, served.sequenced)
             self.own = {
-                each: write
-                for each, write in self.own.items()
-                if _follows(write[0], write[1], incarnation, sequenced)
+                each: write for each, write in self.own.items() if _follows(write[0], write[1], settled)
             }
             self._prune_at = _PRUNED_FROM + 2 * len(self.own)
 
-    def recent(self, keys: list[bytes], now: float) -> kv_pb2.OriginPosition | None:
-        """Return the position of the client's recent writes of these keys, or None if there are none."""
-        sequence = 0
-        written = 0
-        for key in keys:
-            write = self.own.get(key)
-            if write is not None and write[2] > now and write[0] == self.incarnation:
-                sequence = max(sequence, write[1])
-                written |= filter_of(key)
-        if not sequence:
-            return None
-        node: str = self.message.node
-        return kv_pb2.OriginPosition(node=node, incarnation=self.incarnation, sequence=sequence, keys=written)
+    def add_awaited(self, position: kv_pb2.SessionPosition, key: bytes, write: tuple[int, int]) -> None:
+        origin = kv_pb2.OriginPosition(node=self.message.node, incarnation=write[0], sequence=write[1])
+        position.awaited.add(key=key, write=origin)
 
 
 class _ShardSeen:
@@ -221,38 +203,48 @@ class _ShardSeen:
         self.nodes[name] = known
         return known
 
+    def has_written(self, key: bytes) -> bool:
+        return any(key in node.own for node in self.nodes.values())
 
-def _keys_of(request: kv_pb2.TxnRequest) -> list[bytes]:
+    def add_awaited(self, position: kv_pb2.SessionPosition, key: bytes) -> None:
+        for node in self.nodes.values():
+            if (write := node.own.get(key)) is not None:
+                node.add_awaited(position, key, write)
+
+
+def _targets_of(request: Any) -> tuple[list[bytes], list[Any]]:
+    """Return the keys that a transaction, a range or a watch names, and the messages with its ranges."""
+    if not isinstance(request, kv_pb2.TxnRequest):
+        key: bytes = getattr(request, "key", b"")
+        return ([key], []) if key else ([], [request])
     keys = [compare.key for compare in request.compare]
+    ranges = []
     for operation in (*request.then, *request.otherwise):
-        keys.append(getattr(getattr(operation, operation.WhichOneof("operation") or "get"), "key", b""))
-    return list(dict.fromkeys(keys))
+        kind = operation.WhichOneof("operation") or "get"
+        if kind == "range":
+            ranges.append(operation.range)
+        else:
+            keys.append(getattr(operation, kind).key)
+    return list(dict.fromkeys(keys)), ranges
 
 
-def _read_by(request: Any) -> tuple[list[bytes], list[Any]]:
-    """Return the keys and the ranges that a request reads."""
-    if isinstance(request, (kv_pb2.GetRequest, kv_pb2.WatchRequest)) and request.key:
-        return [request.key], []
-    if isinstance(request, (kv_pb2.RangeRequest, kv_pb2.WatchRequest)):
-        return [], [request]
-    if isinstance(request, kv_pb2.TxnRequest):
-        operations = [*request.then, *request.otherwise]
-        keys = [each.get.key for each in operations if each.HasField("get")]
-        return keys, [each.range for each in operations if each.HasField("range")]
-    return [], []
-
-
-def _is_in(key: bytes, bounds: Any) -> bool:
-    start: bytes = bounds.start
-    end: bytes = bounds.end
-    return key.startswith(bounds.prefix) and start <= key and (not end or key < end)
+def _keys_in(ranges: list[Any], candidates: dict[bytes, tuple[int, int]]) -> list[bytes]:
+    found: dict[bytes, None] = {}
+    for bounds in ranges:
+        prefix: bytes = bounds.prefix
+        start: bytes = bounds.start
+        end: bytes = bounds.end
+        for key in candidates:
+            if key.startswith(prefix) and start <= key and (not end or key < end):
+                found[key] = None
+    return list(found)
 
 
 class ClientSeen:
     """All that one client has written and read. Its eventual writes are ordered after that (invariant 11).
 
-    Unlike a session, it makes only strong reads wait, and only briefly. It starts again by itself when the
-    cluster is restored.
+    Unlike a session, it makes only strong requests wait, and only for the client's own writes of their keys.
+    It starts again by itself when the cluster is restored.
 
     Args:
         mutex: Guards the state against other threads.
@@ -263,8 +255,6 @@ class ClientSeen:
         self._mutex = mutex
         self.has_pending: bool = inherited is not None and inherited.has_pending
         """True once the client has seen a pending write. Until then, strong writes need no `seen`."""
-        self.recent_until: float = 0.0 if inherited is None else inherited.recent_until
-        """The monotonic time after which none of the client's eventual writes is recent."""
         self._shards: dict[int, _ShardSeen] = {} if inherited is None else inherited._shards
 
     def on_served(self, served: kv_pb2.Served, request: Any = None) -> None:
@@ -288,8 +278,7 @@ class ClientSeen:
                 seen.add_revision(revision)
                 if sequence:
                     self.has_pending = True
-                    self.recent_until = time.monotonic() + RECENT_S
-                    seen.node(served.node).on_written(request.key, sequence, served, self.recent_until)
+                    seen.node(served.node).on_written(request.key, sequence, served)
 
     def _add_token(self, served: kv_pb2.Served, request: Any) -> None:
         shard: int = served.shard
@@ -312,40 +301,50 @@ class ClientSeen:
                 seen.node(origin.node).add(origin.incarnation, origin.sequence)
             seen.token = b"" if sent else served.session
 
-    def fill(self, position: kv_pb2.SessionPosition, shard: int, keys: Sequence[bytes] = ()) -> None:
-        """Set the field `seen` of a write to the shard. It names the client's pending writes of `keys`."""
+    def fill(self, position: kv_pb2.SessionPosition, shard: int, key: bytes | None = None) -> None:
+        """Set the field `seen` of a write to the shard. It names the client's pending writes of `key`."""
         with self._mutex:
             seen = self._shards.get(shard)
-            if seen is None:
-                return
-            position.CopyFrom(seen.message)
-            for key in keys:
-                for name, node in seen.nodes.items():
-                    if (last := node.own.get(key)) is not None:
-                        write = kv_pb2.OriginPosition(node=name, incarnation=last[0], sequence=last[1])
-                        position.awaited.add(key=key, write=write)
+            if seen is not None:
+                position.CopyFrom(seen.message)
+                if key is not None:
+                    seen.add_awaited(position, key)
 
-    def fill_pending(self, request: kv_pb2.TxnRequest | kv_pb2.DeletePrefixRequest) -> None:
-        """Give the request a position for each shard in which the client has seen a pending write."""
-        keys = _keys_of(request) if isinstance(request, kv_pb2.TxnRequest) else []
-        del request.seen[:]
-        for shard, seen in list(self._shards.items()):
-            if seen.nodes:
-                self.fill(request.seen.add(), shard, keys)
-
-    def recent_token(self, request: Any, shards: int) -> bytes:
-        """Return a session token that names the client's recent eventual writes of what a request reads."""
-        now = time.monotonic()
-        keys, ranges = _read_by(request)
-        token = kv_pb2.SessionToken()
+    def fill_get(self, request: kv_pb2.GetRequest, shard: int) -> None:
+        """Let a strong get name the client's pending writes of its key."""
+        key: bytes = request.key
         with self._mutex:
-            by_shard: dict[int, list[bytes]] = {shard: [] for shard in self._shards} if ranges else {}
-            for key in keys:
-                by_shard.setdefault(shard_of(key, shards), []).append(key)
-            for shard, wanted in by_shard.items():
-                seen = self._shards.get(shard)
-                for node in [] if seen is None else list(seen.nodes.values()):
-                    scanned = [key for bounds in ranges for key in node.own if _is_in(key, bounds)]
-                    if (origin := node.recent(wanted + scanned, now)) is not None:
-                        token.positions.add(shard=shard, origins=[origin])
-        return token.SerializeToString()
+            seen = self._shards.get(shard)
+            if seen is not None and seen.has_written(key):
+                request.seen.CopyFrom(kv_pb2.SessionPosition(shard=shard, generation=seen.generation))
+                seen.add_awaited(request.seen, key)
+
+    def fill_shards(self, request: Any, is_write: bool) -> None:
+        """Set the repeated field `seen` of a strong transaction, prefix deletion, range or watch.
+
+        It names the client's pending writes of the request's keys and ranges. A write also gets a position
+        for each other shard in which the client has seen a pending write.
+        """
+        keys, ranges = ([], []) if isinstance(request, kv_pb2.DeletePrefixRequest) else _targets_of(request)
+        del request.seen[:]
+        room = NAMED_IN_RANGES_MAX
+        with self._mutex:
+            for shard, seen in self._shards.items():
+                written = [key for key in keys if seen.has_written(key)]
+                scanned = [
+                    (node, found) for node in seen.nodes.values() if (found := _keys_in(ranges, node.own))
+                ]
+                if not (written or scanned or (is_write and seen.nodes)):
+                    continue
+                position = request.seen.add(shard=shard, generation=seen.generation)
+                if is_write:
+                    position.CopyFrom(seen.message)
+                for key in written:
+                    seen.add_awaited(position, key)
+                for node, found in scanned:
+                    if len(found) > room:  # A node's writes enter the log in order.
+                        node.add_awaited(position, b"", max([node.own[key] for key in found]))
+                        continue
+                    room -= len(found)
+                    for key in found:
+                        node.add_awaited(position, key, node.own[key])

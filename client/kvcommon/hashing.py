@@ -104,16 +104,3 @@ def _keys(branch: Sequence[kv_pb2.BatchOperation], kinds: tuple[str, ...]) -> It
         if kind in kinds:
             request = getattr(operation, kind)
             yield request.key or request.key_text.encode()
-
-
-def filter_of(key: bytes) -> int:
-    """Compute the Bloom filter of one key, with three hashes (Bloom, CACM 1970).
-
-    Args:
-        key: The whole key.
-
-    Returns:
-        The 64 bits of `OriginPosition.keys`.
-    """
-    digest: int = xxhash.xxh32_intdigest(key)
-    return 1 << (digest & 63) | 1 << (digest >> 6 & 63) | 1 << (digest >> 12 & 63)

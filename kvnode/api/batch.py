@@ -27,7 +27,7 @@ from kvnode.observability.rpc import RpcInstrumentation
 from kvnode.observability.stages import BATCH_OPS, REPLY, Timeline
 from kvnode.routing import session
 from kvnode.routing.operation import Operation, Services, cancellation_error
-from kvnode.routing.reads import Get, SharedGets
+from kvnode.routing.reads import Get, SharedGets, awaited_by_get
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.response_memory import no_room
 from kvnode.runtime.tasks import Step
@@ -104,7 +104,7 @@ class Batch(Operation[bytes]):
                     or shard not in services.driver.replicas
                 ):
                     self._forwarded_gets.queue.append(number)  # Another node is likely to serve it.
-                elif may_share and not operation.traceparent and self._is_shareable(get):
+                elif may_share and not operation.traceparent and self._is_shareable(shard, get):
                     self._add_to_group(groups, shard, number, get)
                 else:
                     self.start_item(number, None)
@@ -113,7 +113,7 @@ class Batch(Operation[bytes]):
         self._start_queued(None)
         self._count_down()
 
-    def _is_shareable(self, get: GetRequest) -> bool:
+    def _is_shareable(self, shard: Shard, get: GetRequest) -> bool:
         """Validate a get, and return True if `SharedGets` can serve it. An invalid one fails later."""
         if session.work_of(get.session):
             return False
@@ -122,9 +122,7 @@ class Batch(Operation[bytes]):
             self.services.proposer.check_generation(get.session)
         except KvnodeError:
             return False
-        if get.consistency == STRONG and len(get.session):
-            return not session.own_origins(get.session, self.services.shard_map.shard_of(get.key), [get.key])
-        return get.consistency in (STRONG, EVENTUAL)
+        return get.consistency in (STRONG, EVENTUAL) and not awaited_by_get(self.services, shard, get)
 
     def _add_to_group(
         self, groups: dict[tuple[Shard, int], _Group], shard: Shard, number: int, get: GetRequest

@@ -2622,8 +2622,9 @@ class Turn(protobuf.Message):
 class GetRequest(protobuf.Message):
     """The message `kvapi.v1.GetRequest`."""
 
-    __slots__ = ("consistency", "key", "key_text", "max_staleness_ms", "session", "text", "turn")
+    __slots__ = ("consistency", "key", "key_text", "max_staleness_ms", "seen", "session", "text", "turn")
     TURN_FIELD: Final = 7
+    SEEN_FIELD: Final = 8
 
     def __init__(
         self,
@@ -2635,6 +2636,7 @@ class GetRequest(protobuf.Message):
         session: bytes = b"",
         max_staleness_ms: int = 0,
         turn: Turn | None = None,
+        seen: SessionPosition | None = None,
     ) -> None:
         self.key = key
         self.consistency = consistency
@@ -2643,6 +2645,7 @@ class GetRequest(protobuf.Message):
         self.session = session
         self.max_staleness_ms = max_staleness_ms
         self.turn = turn
+        self.seen = seen
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -2660,6 +2663,8 @@ class GetRequest(protobuf.Message):
             protobuf.write_uint64(out, 6, self.max_staleness_ms)
         if self.turn is not None:
             protobuf.write_blob(out, 7, self.turn.encode())
+        if self.seen is not None:
+            protobuf.write_blob(out, 8, self.seen.encode())
         return out.getvalue()
 
     @staticmethod
@@ -2691,6 +2696,8 @@ class GetRequest(protobuf.Message):
                 decoded.max_staleness_ms = reader.uint64()
             elif tag == 58 and decoded.turn is None:
                 decoded.turn = Turn.read(reader, reader.enter())
+            elif tag == 66 and decoded.seen is None:
+                decoded.seen = SessionPosition.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -2820,12 +2827,14 @@ class RangeRequest(protobuf.Message):
         "prefix",
         "prefix_text",
         "reverse",
+        "seen",
         "session",
         "shard",
         "start",
         "start_text",
         "text",
     )
+    SEEN_FIELD: Final = 17
 
     def __init__(
         self,
@@ -2846,6 +2855,7 @@ class RangeRequest(protobuf.Message):
         max_staleness_ms: int = 0,
         shard: int | None = None,
         reverse: bool = False,
+        seen: list[SessionPosition] | None = None,
     ) -> None:
         self.prefix = prefix
         self.start = start
@@ -2863,6 +2873,7 @@ class RangeRequest(protobuf.Message):
         self.max_staleness_ms = max_staleness_ms
         self.shard = shard
         self.reverse = reverse
+        self.seen: list[SessionPosition] = [] if seen is None else seen
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -2898,6 +2909,8 @@ class RangeRequest(protobuf.Message):
             protobuf.write_uint32(out, 15, self.shard)
         if self.reverse:
             protobuf.write_boolean(out, 16, self.reverse)
+        for seen_item in self.seen:
+            protobuf.write_blob(out, 17, seen_item.encode())
         return out.getvalue()
 
     @staticmethod
@@ -2947,6 +2960,8 @@ class RangeRequest(protobuf.Message):
                 decoded.shard = reader.uint32()
             elif tag == 128:
                 decoded.reverse = reader.boolean()
+            elif tag == 138:
+                decoded.seen.append(SessionPosition.read(reader, reader.enter()))
             else:
                 raise UnusualEncoding
         reader.leave(end)

@@ -12,7 +12,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 
 from kvapi.v1 import kv_pb2
-from kvnode.codec.messages import OriginPosition, SessionPosition
+from kvnode.codec.messages import SessionPosition
 from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.errors import (
     DeadlineExpired,
@@ -39,8 +39,6 @@ OUTCOME_WAIT_MAX: Seconds = 0.7
 """The time that a stopping node waits for its proposals' outcomes. It is less than the grace period."""
 ACKS_PARKED_AFTER: Seconds = 0.5
 """An eventual write that waits this long for acknowledgements is parked, which frees its admission slot."""
-OWN_WRITES_WAIT_MAX: Seconds = 1.0
-"""The time for which a strong read waits for its client's eventual writes. They usually take milliseconds."""
 SESSION_POLLED_AFTER: Seconds = 0.5
 """A session read that has waited this long starts to poll. Waking many reads on every write would be slow."""
 SESSION_POLL_INTERVAL_MAX: Seconds = 0.5
@@ -236,22 +234,6 @@ class LocalReplicas(Subsystem):
             return session.is_served_by(replica, seen)
 
         await self.wait_for_writes(replica, is_served, until, context)
-
-    async def wait_for_own_writes(
-        self, replica: Replica, writes: list[OriginPosition], context: RequestContext
-    ) -> None:
-        """Wait briefly until a reader's own eventual writes are in the log, unless their node has failed.
-
-        The read proceeds in any case, because one failed node must not make it fail (invariant 34).
-        """
-        now = self._loop.time()
-        until = min(now + OWN_WRITES_WAIT_MAX, (now + context.deadline) / 2)
-
-        def is_over() -> bool:
-            expected = [each for each in writes if each.node == self.me or self.is_responsive(each.node)]
-            return not session.lacks_any(replica, expected)
-
-        await self.wait_for_writes(replica, is_over, until, context)
 
     async def wait_for_writes(
         self, replica: Replica, have_arrived: Callable[[], bool], until: Seconds, context: RequestContext

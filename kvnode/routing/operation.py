@@ -260,6 +260,16 @@ class Operation(Expiring, Generic[R]):
         self.services.driver.hurry()  # A deferred entry may release the lock that this operation waits for.
         self._step = self.services.driver.loop.create_task(deliver(wait, partial(self.resume, then)))
 
+    def park_until_next_task(self) -> None:
+        """Count a forwarded read as parked until the task that is created next takes its first step.
+
+        All calls of a peer's message start before any of their tasks runs, and the peer does not limit the
+        reads that may wait. They would otherwise exceed the admission limit before they are parked.
+        """
+        if self.context.hops:
+            self.context.long_wait.park()
+            self.services.driver.loop.call_soon(self.context.long_wait.unpark)
+
     def defer(self, kind: str, then: Callable[[None], None] | None = None) -> None:
         """Wait in the `WorkQueue` behind the user's requests of this kind. Then call `then` or `advance`."""
         if self.has_large_token:

@@ -1,25 +1,92 @@
 """Keeps a strong request from overtaking its client's eventual writes of the keys that it depends on.
 
-A strong write supersedes every eventual put that reaches the log after it without having seen it. An
-increment or a change of the TTL that ran first would therefore discard the value that it should build on
-(invariant 11).
+One rule holds for reads, writes, transactions and the start of a watch: the request waits until those writes
+are in the log, and fails with a definite error at its deadline (invariant 11). A read would otherwise return
+an older value than its client has written. An increment or a change of the TTL would discard the value that
+it should build on, because a strong write supersedes the eventual puts that reach the log after it.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 
 from kvcommon.key_text import quote_key
-from kvnode import limits
-from kvnode.codec.messages import AwaitedWrite, Compare, SessionPosition, TxnRequest
+from kvnode import limits, rules
+from kvnode.codec.messages import AwaitedWrite, RangeRequest, SessionPosition
 from kvnode.errors import Unavailable
 from kvnode.observability.stages import ADMISSION
+from kvnode.protocol.eventual.seen import origin_of
+from kvnode.protocol.two_phase_commit.locks import Interval
 from kvnode.routing import session
 from kvnode.routing.operation import Operation, Services
 from kvnode.routing.planner import Forward, Serve, WaitForLeader
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.replica import Replica
-from kvnode.types import NodeName, Shard
+from kvnode.types import EVENTUAL, NodeName, Shard
+
+
+def own_writes(
+    services: Services,
+    shard: Shard,
+    token: bytes,
+    client: SessionPosition | None,
+    keys: dict[bytes, None],
+    ranges: Sequence[Interval] = (),
+) -> list[AwaitedWrite]:
+    """Return the eventual writes of a client or its session that a request must wait for in one shard.
+
+    Args:
+        services: The node. The result omits the writes that its replica has applied.
+        shard: The shard.
+        token: The request's field `session`.
+        client: The shard's position in the request's field `seen`.
+        keys: The keys whose state the request uses.
+        ranges: The ranges that the request reads.
+    """
+    found: list[AwaitedWrite] = []
+    if client is not None and client.shard == shard and client.generation == services.shard_map.generation:
+        for each in client.awaited[: limits.AWAITED_WRITES_MAX]:
+            if each.key in keys or any(not each.key or wanted.holds(each.key) for wanted in ranges):
+                found.append(each)
+    own = session.parsed(token).positions.get(shard) if len(token) else None
+    for write in [] if own is None else own.origins[-rules.SEEN_NODES_MAX :]:
+        if write.keys and len(ranges):  # A Bloom filter cannot tell whether it has a key in a range.
+            found.append(AwaitedWrite(write=write))
+        elif write.keys:
+            written = [key for key in keys if not session.filter_of(key) & ~write.keys]
+            found += [AwaitedWrite(key=key, write=write) for key in written]
+    replica = services.local.replicas.get(shard)
+    return [each for each in found[: limits.AWAITED_WRITES_MAX] if not _is_applied(replica, each)]
+
+
+def _is_applied(replica: Replica | None, awaited: AwaitedWrite) -> bool:
+    write = awaited.write
+    if write is None:
+        return True
+    return replica is not None and replica.machine.eventual.sequenced.reflects(
+        origin_of(write), write.sequence
+    )
+
+
+def lacking_origin(services: Services, replica: Replica, awaited: list[AwaitedWrite]) -> NodeName:
+    """Drop settled writes from the end of `awaited`. Return the origin of the last one that remains, or "".
+
+    A write is settled if the replica has applied it or a write that replaces it, or if it is lost.
+    """
+    services.local.check_hosted(replica)
+    while awaited:
+        last = awaited[-1]
+        write = last.write
+        if (
+            write is not None
+            and not _is_applied(replica, last)
+            and not (len(last.key) and replica.machine.eventual.is_replaced(last.key, write))
+            and not session.is_lost(replica, write, services.shard_map)
+        ):
+            return write.node
+        awaited.pop()
+    return ""
 
 
 class AwaitOwnWrites(Operation[None]):
@@ -37,7 +104,9 @@ class AwaitOwnWrites(Operation[None]):
         """Finish if the local replica has the writes. Otherwise wait at the shard's leader."""
         local = self.services.local
         replica = local.replicas.get(self._shard)
-        if not self._writes or (replica is not None and not self._lacking_origin(replica)):
+        if replica is not None and not replica.installing:
+            lacking_origin(self.services, replica, self._writes)
+        if not self._writes:
             self.finish(None)
             return
         self.context.check_may_block("its client's earlier eventual writes")
@@ -45,6 +114,7 @@ class AwaitOwnWrites(Operation[None]):
         if isinstance(plan, Serve):
             is_over = partial(self._is_wait_over, plan.replica)
             wait = partial(local.wait_for_writes, plan.replica, is_over, self.deadline, self.context)
+            self.park_until_next_task()
             self.wait(wait, partial(self._on_waited, plan.replica))
         elif isinstance(plan, Forward):
             self._ask(plan.to)
@@ -52,44 +122,43 @@ class AwaitOwnWrites(Operation[None]):
             assert isinstance(plan, WaitForLeader)
             self.wait_for_leader(plan)
 
-    def _lacking_origin(self, replica: Replica) -> NodeName:
-        """Drop settled writes from the end of the list. Return the origin of the last one that remains."""
-        self.services.local.check_hosted(replica)
-        while self._writes:
-            write = self._writes[-1].write
-            if write is not None and replica.machine.eventual.is_outstanding(self._writes[-1].key, write):
-                if not session.is_lost(replica, write, self.services.shard_map):
-                    return write.node
-            self._writes.pop()
-        return ""
-
     def _is_wait_over(self, replica: Replica) -> bool:
-        return not (replica.is_leader and self._lacking_origin(replica))
+        return not (replica.is_leader and lacking_origin(self.services, replica, self._writes))
 
     def _on_waited(self, replica: Replica, _: None) -> None:
-        origin = self._lacking_origin(replica)
+        origin = lacking_origin(self.services, replica, self._writes)
         if origin and replica.is_leader:
-            key = quote_key(self._writes[-1].key)
-            raise Unavailable(
-                f"key {key}: the request depends on this client's eventual write at {origin}, which has not "
-                f"reached the log; nothing was stored: try again when {origin} is back, or replace the key "
-                "with an unconditional put or delete",
-                shard=self._shard,
-                key=key,
-            )
+            raise not_in_log(self._shard, self._writes[-1].key, origin)
         self.context.timeline.enter(ADMISSION)
         self.advance()
 
     def _ask(self, leader: NodeName) -> None:
-        """Send the leader a read-only transaction that depends on the next writes."""
+        """Send the leader the cheapest read that depends on the next writes. It needs no locks."""
         asked = self._writes[: limits.TRANSACTION_OPERATIONS_MAX]
         seen = SessionPosition(
             shard=self._shard, generation=self.services.shard_map.generation, awaited=asked
         )
-        request = TxnRequest(compare=[Compare(key=each.key, exists=True) for each in asked], seen=[seen])
+        request = RangeRequest(shard=self._shard, limit=1, keys_only=True, consistency=EVENTUAL, seen=[seen])
         then = partial(self._on_answer, len(asked))
-        self.forward(self._shard, leader, "Txn", request.encode(), then, is_write=False, is_parked=True)
+        self.forward(self._shard, leader, "Range", request.encode(), then, is_write=False, is_parked=True)
 
     def _on_answer(self, count: int, _: bytes) -> None:
         del self._writes[:count]
         self.advance()
+
+
+def not_in_log(shard: Shard, key: bytes, origin: NodeName) -> Unavailable:
+    """Return the error for a request whose time has ended before a write of `origin` was settled."""
+    origin = origin[: limits.MEMBER_NAME_SIZE_MAX]
+    problem = (
+        f"the request depends on this client's eventual write at {origin}, which has not reached the log; "
+        f'nothing was stored: try again when {origin} is back, read with consistency "bounded"'
+    )
+    if not key:
+        return Unavailable(f"shard {shard}: {problem}, or use another client and session", shard=shard)
+    name = quote_key(key)
+    return Unavailable(
+        f"key {name}: {problem}, or replace the key with an unconditional put or delete",
+        shard=shard,
+        key=name,
+    )

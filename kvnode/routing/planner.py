@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvnode.codec.messages import OriginPosition, SessionPosition
+from kvnode.codec.messages import SessionPosition
 from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.errors import Unavailable
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
@@ -98,12 +98,8 @@ class Read:
         self.max_staleness_ms = max_staleness_ms
         self.seen: SessionPosition | None = None
         """For a session read, the session's position in the shard."""
-        self.own_writes: list[OriginPosition] | None = None
-        """For a strong read, the eventual writes of its session that it should see."""
         if consistency == SESSION and len(token):
             self.seen = session.parsed(token).positions.get(shard)
-        elif consistency == STRONG and len(token):
-            self.own_writes = session.own_origins(token, shard, targets)
         self.has_waited_for_session = False
         self.replica: Replica | None = None
         """The replica that has applied `index`, or None if no replica is known to be recent enough."""
@@ -203,12 +199,6 @@ class Planner:
                 read.consistency == SESSION
                 and not read.has_waited_for_session
                 and not session.departed_origin(replica, read.seen, self._map)
-            ):
-                return WaitForSession(replica)
-            elif (
-                read.own_writes
-                and not read.has_waited_for_session
-                and session.lacks_any(replica, read.own_writes)
             ):
                 return WaitForSession(replica)
             else:

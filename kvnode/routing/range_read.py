@@ -16,6 +16,7 @@ from kvnode.observability.stages import REPLY, SHARD_READS
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing import session
 from kvnode.routing.operation import Callback, Operation, Services
+from kvnode.routing.own_writes import AwaitOwnWrites, own_writes
 from kvnode.routing.planner import Forward, Read, Serve, WaitForLeader
 from kvnode.routing.range_page import COUNT_STEP_KEYS, Page, count_keys, read_page, rows_of_page
 from kvnode.routing.ranges import range_bounds
@@ -254,6 +255,23 @@ class _Part(ShardRead["_Part"]):
         super().__init__(services, context, read)
         self._request = request
         self.found: Replica | RangeResponse | None = None
+        # The entry node has waited for the session's writes before it forwards a part.
+        token = request.session if request.consistency == STRONG and not context.hops else b""
+        seen = session.position_in(request.seen, shard) if request.seen else None
+        has_writes = seen is not None or len(token) > 0
+        self._awaited_writes = own_writes(services, shard, token, seen, {}, [wanted]) if has_writes else None
+
+    def advance(self) -> None:
+        """Wait for the client's eventual writes, and then carry out the planner's next step."""
+        if self._awaited_writes:
+            wait = AwaitOwnWrites(self.services, self.context, self.read.shard, self._awaited_writes)
+            self.run(wait, self._on_arrived)
+        else:
+            super().advance()
+
+    def _on_arrived(self, _: None) -> None:
+        self._awaited_writes = None
+        self.advance()
 
     def serve(self, replica: Replica) -> None:
         """Report that the local replica may be read."""
@@ -275,7 +293,7 @@ class _Part(ShardRead["_Part"]):
             part,
             self._on_forwarded,
             is_write=False,
-            is_parked=request.consistency == SESSION or bool(self.read.own_writes),
+            is_parked=request.consistency == SESSION,
         )
 
     def _on_forwarded(self, response: bytes) -> None:
@@ -356,6 +374,7 @@ def _for_shard(request: RangeRequest, shard: Shard) -> bytes:
     if session.work_of(request.session):
         part.session = session.part_for(request.session, shard)
     part.shard = shard
+    part.seen = []
     return part.encode()
 
 

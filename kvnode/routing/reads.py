@@ -6,11 +6,19 @@ from functools import partial
 from typing import Final, TypeVar
 
 from kvnode import limits
-from kvnode.codec.messages import GetRequest, GetResponse, ReadIndexRequest, ReadIndexResponse, Turn
+from kvnode.codec.messages import (
+    AwaitedWrite,
+    GetRequest,
+    GetResponse,
+    ReadIndexRequest,
+    ReadIndexResponse,
+    Turn,
+)
 from kvnode.errors import KvnodeError, NotLeader, StaleShardMap
 from kvnode.observability.stages import LOCK_WAIT, SHARD_READS
 from kvnode.protocol.raft import leader
 from kvnode.routing.operation import Operation, Services
+from kvnode.routing.own_writes import AwaitOwnWrites, own_writes
 from kvnode.routing.planner import Forward, GetReadIndex, Read, Serve, WaitForLeader, WaitForWriter
 from kvnode.routing.responses import add_text
 from kvnode.runtime.request_context import RequestContext
@@ -94,11 +102,6 @@ class ShardRead(Operation[R]):
 
     def _wait_for_session(self, replica: Replica) -> None:
         self.read.has_waited_for_session = True
-        if writes := self.read.own_writes:
-            self.context.check_may_block("its client's earlier eventual writes")
-            self.park_until_next_task()
-            self.wait(partial(self.services.local.wait_for_own_writes, replica, writes, self.context))
-            return
         now = self.services.driver.time()
         # The leader cannot forward the read, so it waits for all of the remaining time.
         share = SESSION_WAIT_SHARE if self.context.may_forward and not replica.is_leader else 1.0
@@ -106,20 +109,18 @@ class ShardRead(Operation[R]):
         self.park_until_next_task()
         self.wait(partial(self.services.local.wait_for_session, replica, self.read.seen, until, self.context))
 
-    def park_until_next_task(self) -> None:
-        """Count a forwarded read as parked until the task that is created next takes its first step.
-
-        All calls of a peer's message start before any of their tasks runs, and the peer does not limit the
-        reads that may wait. They would otherwise exceed the admission limit before they are parked.
-        """
-        if self.context.hops:
-            self.context.long_wait.park()
-            self.services.driver.loop.call_soon(self.context.long_wait.unpark)
-
     def on_read_index(self, replica: Replica, index: Index) -> None:
         """Plan again with the read index."""
         self.read.allow(replica, index)
         self.advance()
+
+
+def awaited_by_get(services: Services, shard: Shard, request: GetRequest) -> list[AwaitedWrite] | None:
+    """Return the eventual writes for which the node that has received a get from its client must wait."""
+    token = request.session if request.consistency == STRONG else b""
+    if (request.seen is None and not len(token)) or (request.turn is not None and request.turn.over):
+        return None
+    return own_writes(services, shard, token, request.seen, {request.key: None})
 
 
 class Get(ShardRead[bytes]):
@@ -131,9 +132,14 @@ class Get(ShardRead[bytes]):
         super().__init__(services, context, read)
         self._request = request
         self._has_passed_queue = False
+        self._awaited_writes = None if context.hops else awaited_by_get(services, shard, request)
 
     def advance(self) -> None:
         """Carry out the planner's next step."""
+        if self._awaited_writes:
+            wait = AwaitOwnWrites(self.services, self.context, self.read.shard, self._awaited_writes)
+            self.run(wait, self._on_arrived)
+            return
         turn = self._request.turn
         if turn is None or self._has_passed_queue:
             super().advance()
@@ -146,6 +152,10 @@ class Get(ShardRead[bytes]):
         else:
             assert isinstance(plan, WaitForLeader)
             self.wait_for_leader(plan)
+
+    def _on_arrived(self, _: None) -> None:
+        self._awaited_writes = None
+        self.advance()
 
     def _enter_queue(self, replica: Replica, turn: Turn) -> None:
         contention = self.services.contention
@@ -196,8 +206,7 @@ class Get(ShardRead[bytes]):
     def forward_to(self, node: NodeName) -> None:
         """Forward the get."""
         request = self._request
-        has_turn = request.turn is not None and request.turn.wait
-        may_wait = request.consistency == SESSION or has_turn or bool(self.read.own_writes)
+        may_wait = request.consistency == SESSION or (request.turn is not None and request.turn.wait)
         self.forward(
             self.read.shard, node, "Get", request.encode(), self.finish, is_write=False, is_parked=may_wait
         )

@@ -7,14 +7,14 @@ cluster rejects older tokens.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Final
 
+import xxhash
 from google.protobuf.message import DecodeError
 
-from kvcommon.hashing import filter_of
 from kvnode import limits, rules
-from kvnode.codec.messages import AwaitedWrite, OriginPosition, SessionPosition, SessionToken
+from kvnode.codec.messages import OriginPosition, SessionPosition, SessionToken
 from kvnode.codec.protobuf import UNLIMITED
 from kvnode.errors import InvalidRequest, SessionLost
 from kvnode.protocol.eventual.seen import NOTHING_SEEN, Seen, Vector, including, origin_of
@@ -219,34 +219,10 @@ def pending_seen(token: bytes, client: SessionPosition | None, shard: Shard, gen
     return preceding(seen_by(token, client, shard, generation)).after
 
 
-def own_writes(
-    token: bytes, client: SessionPosition | None, shard: Shard, generation: int, keys: dict[bytes, None]
-) -> list[AwaitedWrite]:
-    """Return the eventual writes of these keys that a client or its session has made and not seen applied."""
-    found: list[AwaitedWrite] = []
-    if client is not None and client.shard == shard and client.generation == generation:
-        found = [each for each in client.awaited[: limits.AWAITED_WRITES_MAX] if each.key in keys]
-    own = parsed(token).positions.get(shard) if len(token) else None
-    for write in [] if own is None else own.origins[-rules.SEEN_NODES_MAX :]:
-        found += [AwaitedWrite(key=key, write=write) for key in keys if not filter_of(key) & ~write.keys]
-    return found[: limits.AWAITED_WRITES_MAX]
-
-
-def own_origins(token: bytes, shard: Shard, targets: Sequence[object]) -> list[OriginPosition]:
-    """Return the session's own pending writes that may concern the targets, which are keys or intervals."""
-    own = parsed(token).positions.get(shard) if len(token) else None
-    return [
-        write
-        for write in ([] if own is None else own.origins[-rules.SEEN_NODES_MAX :])
-        if write.keys
-        and any(not isinstance(target, bytes) or not filter_of(target) & ~write.keys for target in targets)
-    ]
-
-
-def lacks_any(replica: Replica, writes: list[OriginPosition]) -> bool:
-    """Return True if one of the eventual writes is not in the replica's applied log."""
-    sequenced = replica.machine.eventual.sequenced
-    return any(not sequenced.reflects(origin_of(write), write.sequence) for write in writes)
+def filter_of(key: bytes) -> int:
+    """Return the `OriginPosition.keys` that contains one key (Bloom, CACM 1970, with three hashes)."""
+    digest: int = xxhash.xxh32_intdigest(key)
+    return 1 << (digest & 63) | 1 << (digest >> 6 & 63) | 1 << (digest >> 12 & 63)
 
 
 def preceding(seen: SessionPosition | None, me: NodeName = "") -> Seen:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from functools import partial
 
-from kvcommon.hashing import filter_of
 from kvnode.codec.messages import (
     AwaitedWrite,
     BatchOperation,
@@ -34,7 +33,7 @@ from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
 from kvnode.routing.operation import Operation, Services
-from kvnode.routing.own_writes import AwaitOwnWrites
+from kvnode.routing.own_writes import AwaitOwnWrites, own_writes
 from kvnode.routing.planner import Forward, Serve, WaitForLeader, WaitForLock
 from kvnode.routing.responses import add_text
 from kvnode.runtime.request_context import RequestContext
@@ -86,7 +85,7 @@ class StrongWrite(Operation[bytes]):
             if is_blind:
                 self.after = session.pending_seen(token, seen, self._shard, generation)
             else:
-                self.awaited = session.own_writes(token, seen, self._shard, generation, {key: None})
+                self.awaited = own_writes(self.services, self._shard, token, seen, {key: None})
 
     def locks_in(self, replica: Replica) -> Locks:
         """Return the locks that must be free."""
@@ -437,7 +436,7 @@ class EventualWrite(Operation[bytes]):
             None,
             {replica.me: write.sequence},
             write.hlc,
-            filter_of(write.key),
+            session.filter_of(write.key),
         )
         served.sequence = write.sequence
         served.incarnation = write.origin.incarnation

@@ -111,14 +111,11 @@ class EventualWrites:
                 if write.key not in used:
                     write.order = self.order_after(index, write.old, part.after)
 
-    def is_outstanding(self, key: bytes, write: OriginPosition) -> bool:
-        """Return True if a write of the key is not in the log, and no later write has replaced it."""
-        origin = origin_of(write)
-        if self.sequenced.reflects(origin, write.sequence):
-            return False
+    def is_replaced(self, key: bytes, write: OriginPosition) -> bool:
+        """Return True if a later write of the key has replaced this eventual write."""
         archive = self._rows.archive
         register = register_of(key, self._rows.version(key) or archive.get(key), archive)
-        return not covers(register.order.replaced, origin, write.sequence)
+        return covers(register.order.replaced, origin_of(write), write.sequence)
 
     def _may_be_pending(self, seen: Vector) -> bool:
         return bool(seen) and (bool(self.blocked) or any(self.sequenced.lacks(latest) for latest in seen))

@@ -9,7 +9,6 @@ from __future__ import annotations
 from kvnode.codec.messages import (
     AwaitedWrite,
     Command,
-    RangeRequest,
     TransactCommand,
     TransactionPart,
     TxnRequest,
@@ -20,9 +19,8 @@ from kvnode.errors import InvalidRequest, KvnodeError
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing import session
 from kvnode.routing.operation import Operation, Services
-from kvnode.routing.own_writes import AwaitOwnWrites
+from kvnode.routing.own_writes import AwaitOwnWrites, own_writes
 from kvnode.routing.planner import Forward, Read, Serve, WaitForLeader
-from kvnode.routing.range_read import RangeRead
 from kvnode.routing.reads import ShardRead
 from kvnode.routing.responses import add_text
 from kvnode.routing.writes import StrongWrite, reused_request_id
@@ -57,37 +55,20 @@ class Transaction(Operation[bytes]):
         # If a read of several shards was forwarded, the entry node has already tried it without locks.
         self._is_lock_free = self._parts.reads_only and (len(self._parts.parts) == 1 or not context.hops)
         self._own_writes: list[tuple[Shard, list[AwaitedWrite]]] = []
-        self._barriers: list[RangeRequest] = []
-        """Strong reads that wait briefly for the session's eventual writes of what the transaction reads."""
-        if request.seen or (len(request.session) and (self.is_write or request.compare)):
+        if request.seen or len(request.session):
             self._use_seen()
-        if len(request.session) and not context.hops:
-            self._add_barriers()
-
-    def _add_barriers(self) -> None:
-        """Cover the reads for which `_use_seen` does not wait."""
-        token = self._request.session
-        for shard, part in self._parts.parts.items():
-            wanted = locks_of(part)
-            keys = [] if self.is_write or self._request.compare else list(wanted.reads)
-            if session.own_origins(token, shard, [*keys, *wanted.ranges]):
-                start = keys[0] if keys else wanted.ranges[0].start
-                barrier = RangeRequest(start=start, end=start + b"\0", shard=shard, limit=1, keys_only=True)
-                barrier.consistency = STRONG
-                barrier.session = session.part_for(token, shard)
-                self._barriers.append(barrier)
 
     def _use_seen(self) -> None:
         """Let each part replace or await the eventual writes that the client has seen."""
-        waits = not (self.is_write and self.context.hops)  # The entry node has waited before it forwarded.
         token = self._request.session
         generation = self.services.shard_map.generation
         for shard, part in self._parts.parts.items():
             seen = session.position_in(self._request.seen, shard)
             part.after = session.pending_seen(token, seen, shard, generation)
-            if waits and (
-                awaited := session.own_writes(token, seen, shard, generation, dependent_keys(part))
-            ):
+            if self.context.hops:  # The entry node has waited before it forwarded.
+                continue
+            keys = dependent_keys(part)
+            if awaited := own_writes(self.services, shard, token, seen, keys, locks_of(part).ranges):
                 self._own_writes.append((shard, awaited))
 
     def advance(self) -> None:
@@ -100,8 +81,6 @@ class Transaction(Operation[bytes]):
         if self._own_writes:
             shard, awaited = self._own_writes[-1]
             self.run(AwaitOwnWrites(services, context, shard, awaited), self._on_arrived)
-        elif self._barriers:
-            self.run(RangeRead(services, context, self._barriers.pop()), self._on_barrier)
         elif len(parts.parts) == 1 and not parts.reads_only:
             self.run(_Transact(services, context, request, anchor, parts.parts[anchor]), self._on_response)
         elif len(parts.parts) == 1 and self._is_lock_free:
@@ -115,9 +94,6 @@ class Transaction(Operation[bytes]):
 
     def _on_arrived(self, _: None) -> None:
         self._own_writes.pop()
-        self.advance()
-
-    def _on_barrier(self, _: bytes) -> None:
         self.advance()
 
     def _coordinate(self) -> None:

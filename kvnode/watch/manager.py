@@ -204,7 +204,13 @@ class WatchManager(Subsystem):
         return True
 
     async def _open(self, subscription: Subscription) -> None:
+        request = subscription.request
         try:
+            # These waits concern only one client, so they do not occupy a slot.
+            await self.wait_to_parse(request, subscription.stream.user)
+            await self.opener.wait_for_own_writes(
+                request, subscription.shard, self.loop.time() + OPEN_TIMEOUT
+            )
             async with self._open_slots[subscription.shard]:
                 subscription.reader = await self._reader(subscription)
                 subscription.opening = None
@@ -218,7 +224,6 @@ class WatchManager(Subsystem):
 
     async def _reader(self, subscription: Subscription) -> Reader:
         request = subscription.request
-        await self.wait_to_parse(request, subscription.stream.user)
         group = self.watcher_group(subscription.shard)
         if group is None:
             if request.direct:

@@ -6,18 +6,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from kvapi.v1 import kv_pb2
-from kvnode.codec.messages import SessionPosition
-from kvnode.concurrency.lock_wait_queue import LockWaitQueue
+from kvnode.codec.messages import AwaitedWrite, OriginPosition, SessionPosition
 from kvnode.errors import Compacted, Unavailable
 from kvnode.protocol.two_phase_commit.locks import Interval
 from kvnode.routing import session
-from kvnode.routing.local_replicas import LocalReplicas
-from kvnode.routing.router import Router
-from kvnode.routing.shard_map import ShardMap
-from kvnode.runtime.driver import Driver
+from kvnode.routing.operation import Services
+from kvnode.routing.own_writes import lacking_origin, not_in_log, own_writes
 from kvnode.runtime.request_context import RequestContext
-from kvnode.shard.replica import Replica
-from kvnode.types import BOUNDED, SESSION, STRONG, Shard
+from kvnode.types import BOUNDED, SESSION, STRONG, Seconds, Shard
 from kvnode.watch.filter import Filter
 from kvnode.watch.watcher import Watcher, position_of, staleness_max
 from kvnode.watch.watcher_group import WatcherGroup
@@ -27,13 +23,30 @@ from kvnode.watch.watcher_group import WatcherGroup
 class WatcherOpener:
     """Creates the watchers of this node's replicas."""
 
-    router: Router
-    local: LocalReplicas
-    driver: Driver
-    replicas: dict[Shard, Replica]
-    shard_map: ShardMap
-    locks: LockWaitQueue
-    check_generation: Callable[[bytes], None]
+    services: Services
+
+    async def wait_for_own_writes(self, request: kv_pb2.WatchRequest, shard: Shard, until: Seconds) -> None:
+        """Wait until the log has the client's eventual writes of the keys that a new watch selects.
+
+        Raises:
+            Unavailable: A write has not reached the log by `until`.
+        """
+        services = self.services
+        replica = services.local.replicas.get(shard)  # Without one, the node that feeds the proxy waits.
+        token = request.session if request.consistency == STRONG else b""
+        if replica is None or request.resume or not (token or request.seen):
+            return
+        seen = next((_awaited_in(each) for each in request.seen if each.shard == shard), None)
+        if request.key:
+            awaited = own_writes(services, shard, token, seen, {request.key: None})
+        else:
+            watched = Filter.of(request)
+            awaited = own_writes(services, shard, token, seen, {}, [Interval(watched.start, watched.end)])
+        await services.local.wait_for_writes(
+            replica, lambda: not lacking_origin(services, replica, awaited), until, RequestContext(until)
+        )
+        if origin := lacking_origin(services, replica, awaited):
+            raise not_in_log(shard, awaited[-1].key, origin)
 
     async def open(
         self,
@@ -51,10 +64,10 @@ class WatcherOpener:
         """
         replica = group.replica
         watch_filter = Filter.of(request)
-        self.check_generation(request.session if request.consistency == SESSION else b"")
+        self.services.proposer.check_generation(request.session if request.consistency == SESSION else b"")
         resume = session.decode(request.resume)
         # Another generation may have had other shards, so any of its positions concerns this shard.
-        is_other_generation = session.is_of_other_generation(resume, self.shard_map)
+        is_other_generation = session.is_of_other_generation(resume, self.services.shard_map)
         token = None if is_other_generation else _latest_position(resume.positions, replica.shard)
         session_position = (
             session.position(session.decode(request.session), replica.shard)
@@ -76,7 +89,14 @@ class WatcherOpener:
                 shard=replica.shard,
             )
         watcher = Watcher(
-            group, request, watch_filter, self.driver, self.replicas, self.shard_map, wake, context.user
+            group,
+            request,
+            watch_filter,
+            self.services.driver,
+            self.services.local.replicas,
+            self.services.shard_map,
+            wake,
+            context.user,
         )
         try:
             if is_foreign or (token is None and request.snapshot):
@@ -99,31 +119,43 @@ class WatcherOpener:
     ) -> None:
         """Wait until the replica has the changes that the watch must not miss, and their locks are free."""
         replica = group.replica
-        watched = Interval(watch_filter.start, watch_filter.end)
-        if request.consistency == STRONG and token is None:
-            if writes := session.own_origins(request.session, replica.shard, [request.key or watched]):
-                await self.local.wait_for_own_writes(replica, writes, context)
-        now = self.driver.loop.time()
+        now = self.services.driver.loop.time()
         start = token or session_position
         index = start.revision if start else 0
         is_linearizable = request.consistency == STRONG and (
             token is None or token.history != replica.machine.generation
         )
         if is_linearizable or replica.applied < index or group.staleness(now) > staleness_max(request):
-            index = await self.router.read_index(replica, context)
+            index = await self.services.router.read_index(replica, context)
             group.fresh_at = max(group.fresh_at, now)
+        watched = Interval(watch_filter.start, watch_filter.end)
         if token is not None:
             # Another replica has resolved these transactions, and the watch has received their events.
             voted = index if is_linearizable else min(token.voted, token.revision)
-            await self.locks.until_readable(replica, watched, voted, context)
+            await self.services.locks.until_readable(replica, watched, voted, context)
         else:
             if request.consistency == BOUNDED and request.snapshot:
                 index = replica.applied
             # An acknowledged transaction may so far be only prepared on this shard, so wait for its locks.
-            await self.locks.until_readable(replica, watched, index, context)
+            await self.services.locks.until_readable(replica, watched, index, context)
             if session_position is not None:
                 session.check_history(replica, session_position)
                 session_position.voted = 0  # It may stem from a watch of other keys.
+
+
+def _awaited_in(seen: kv_pb2.SessionPosition) -> SessionPosition:
+    """Convert the fields that `own_writes` uses. Validation has not limited the others."""
+    position = SessionPosition(shard=seen.shard, generation=seen.generation)
+    position.awaited = [
+        AwaitedWrite(
+            key=each.key,
+            write=OriginPosition(
+                node=each.write.node, incarnation=each.write.incarnation, sequence=each.write.sequence
+            ),
+        )
+        for each in seen.awaited
+    ]
+    return position
 
 
 def _latest_position(positions: Sequence[SessionPosition], shard: Shard) -> SessionPosition | None:

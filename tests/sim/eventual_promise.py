@@ -1,7 +1,8 @@
 """Checks the promise of eventual writes from the clients' history alone, for the simulator and the nemesis.
 
 An acknowledged eventual write takes effect, unless it loses to a write of the same key that its client had
-not seen. It never overwrites a strong write that began after its acknowledgement.
+not seen. It never overwrites a strong write that began after its acknowledgement. A later strong read
+of its client does not miss it.
 
 A client has seen its own acknowledged writes and the writes that it has read. A strong read, put or delete
 also shows it the strong writes of that key that were acknowledged before. The checker uses no revision and no
@@ -160,6 +161,11 @@ class _KeyHistory:
     def _had_seen(self, write: Access, other: Access) -> bool:
         return self._seen_at.get((write.client, other), math.inf) < write.invoked
 
+    def _is_due(self, write: Access, read: Access) -> bool:
+        """Return True if the eventual write must have been in the log when the strong read was served."""
+        is_own = bool(write.client) and write.client == read.client and write.answered < read.invoked
+        return is_own or read.is_final or self._sequenced_at.get(write.operation_id, math.inf) < read.invoked
+
     def violations(self, excused: Collection[str]) -> Iterator[Violation]:
         """Yield the violations that the strong reads and the statuses prove."""
         promised = [
@@ -171,8 +177,7 @@ class _KeyHistory:
         for read in self._strong_reads:
             sources = [write for write in self._sources(read) if write.operation_id not in self._superseded]
             for write in promised:
-                is_due = read.is_final or self._sequenced_at.get(write.operation_id, math.inf) < read.invoked
-                if is_due and all(self._had_seen(write, source) for source in sources):
+                if self._is_due(write, read) and all(self._had_seen(write, source) for source in sources):
                     yield self._violation(TAKES_EFFECT, write, read)
             if not all(source.is_strong for source in sources):
                 latest = max(source.acknowledged for source in sources)

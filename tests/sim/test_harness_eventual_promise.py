@@ -51,7 +51,7 @@ def in_sequence(history: list[Access]) -> list[Access]:
 
 VALID = {
     "takes effect": [strong("1"), eventual("2"), final("2")],
-    "is still pending": [strong("1"), eventual("2"), get("1", is_strong=True)],
+    "is still pending": [strong("1", "b"), eventual("2", "b"), get("1", is_strong=True)],
     "loses to another client": [strong("1", "b"), eventual("2"), status("2"), final("1")],
     "has no token": [strong("1", ""), eventual("2", ""), final("1")],
     "loses to an unknown outcome": [strong("1", outcome=Outcome.UNKNOWN), eventual("2"), final("1")],
@@ -65,6 +65,7 @@ VALID = {
     "overwrites a concurrent write": [eventual("1", answered=15), strong("2", "b"), final("1")],
 }
 LOST = {
+    "own strong read": [strong("1"), eventual("2"), get("1", is_strong=True)],
     "unrelated delete": [eventual("1"), strong(None, "b", key="other"), final(None)],
     "own put": [strong("1"), eventual(None), final("1")],
     "own delete": [strong(None), eventual("1"), final(None)],

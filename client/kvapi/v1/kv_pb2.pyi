@@ -299,7 +299,7 @@ class Turn(_message.Message):
     def __init__(self, transaction: _Optional[bytes] = ..., waited_ms: _Optional[int] = ..., wait: bool = ..., over: bool = ..., within_ms: _Optional[int] = ...) -> None: ...
 
 class GetRequest(_message.Message):
-    __slots__ = ("key", "consistency", "key_text", "text", "session", "max_staleness_ms", "turn")
+    __slots__ = ("key", "consistency", "key_text", "text", "session", "max_staleness_ms", "turn", "seen")
     KEY_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
     KEY_TEXT_FIELD_NUMBER: _ClassVar[int]
@@ -307,6 +307,7 @@ class GetRequest(_message.Message):
     SESSION_FIELD_NUMBER: _ClassVar[int]
     MAX_STALENESS_MS_FIELD_NUMBER: _ClassVar[int]
     TURN_FIELD_NUMBER: _ClassVar[int]
+    SEEN_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     consistency: Consistency
     key_text: str
@@ -314,7 +315,8 @@ class GetRequest(_message.Message):
     session: bytes
     max_staleness_ms: int
     turn: Turn
-    def __init__(self, key: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key_text: _Optional[str] = ..., text: bool = ..., session: _Optional[bytes] = ..., max_staleness_ms: _Optional[int] = ..., turn: _Optional[_Union[Turn, _Mapping]] = ...) -> None: ...
+    seen: SessionPosition
+    def __init__(self, key: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key_text: _Optional[str] = ..., text: bool = ..., session: _Optional[bytes] = ..., max_staleness_ms: _Optional[int] = ..., turn: _Optional[_Union[Turn, _Mapping]] = ..., seen: _Optional[_Union[SessionPosition, _Mapping]] = ...) -> None: ...
 
 class GetResponse(_message.Message):
     __slots__ = ("found", "value", "revision", "create_revision", "version", "hlc", "tentative", "key_text", "value_text", "ttl_ms", "lease", "served")
@@ -461,7 +463,7 @@ class IncrementResponse(_message.Message):
     def __init__(self, value: _Optional[int] = ..., out_of_bounds: bool = ..., revision: _Optional[int] = ..., operation_id: _Optional[str] = ..., acks: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class RangeRequest(_message.Message):
-    __slots__ = ("prefix", "start", "end", "consistency", "limit", "page_token", "keys_only", "count_only", "prefix_text", "start_text", "end_text", "text", "session", "max_staleness_ms", "shard", "reverse")
+    __slots__ = ("prefix", "start", "end", "consistency", "limit", "page_token", "keys_only", "count_only", "prefix_text", "start_text", "end_text", "text", "session", "max_staleness_ms", "shard", "reverse", "seen")
     PREFIX_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
@@ -478,6 +480,7 @@ class RangeRequest(_message.Message):
     MAX_STALENESS_MS_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
     REVERSE_FIELD_NUMBER: _ClassVar[int]
+    SEEN_FIELD_NUMBER: _ClassVar[int]
     prefix: bytes
     start: bytes
     end: bytes
@@ -494,7 +497,8 @@ class RangeRequest(_message.Message):
     max_staleness_ms: int
     shard: int
     reverse: bool
-    def __init__(self, prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., limit: _Optional[int] = ..., page_token: _Optional[bytes] = ..., keys_only: bool = ..., count_only: bool = ..., prefix_text: _Optional[str] = ..., start_text: _Optional[str] = ..., end_text: _Optional[str] = ..., text: bool = ..., session: _Optional[bytes] = ..., max_staleness_ms: _Optional[int] = ..., shard: _Optional[int] = ..., reverse: bool = ...) -> None: ...
+    seen: _containers.RepeatedCompositeFieldContainer[SessionPosition]
+    def __init__(self, prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., limit: _Optional[int] = ..., page_token: _Optional[bytes] = ..., keys_only: bool = ..., count_only: bool = ..., prefix_text: _Optional[str] = ..., start_text: _Optional[str] = ..., end_text: _Optional[str] = ..., text: bool = ..., session: _Optional[bytes] = ..., max_staleness_ms: _Optional[int] = ..., shard: _Optional[int] = ..., reverse: bool = ..., seen: _Optional[_Iterable[_Union[SessionPosition, _Mapping]]] = ...) -> None: ...
 
 class KeyValue(_message.Message):
     __slots__ = ("key", "value", "revision", "create_revision", "version", "hlc", "tentative", "key_text", "value_text", "ttl_ms", "lease")
@@ -678,7 +682,7 @@ class OperationResponse(_message.Message):
     def __init__(self, state: _Optional[_Union[OperationState, str]] = ..., revision: _Optional[int] = ..., reason: _Optional[_Union[SupersededReason, str]] = ..., superseded_by: _Optional[int] = ..., key: _Optional[bytes] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class WatchRequest(_message.Message):
-    __slots__ = ("prefix", "start", "end", "consistency", "key", "watch", "stop", "snapshot", "resume", "resync", "only", "previous", "keys_only", "superseded", "not_writer", "max_staleness_ms", "mark_ms", "shard", "text", "key_text", "prefix_text", "start_text", "end_text", "session", "credit", "grant", "combine", "direct", "shards")
+    __slots__ = ("prefix", "start", "end", "consistency", "key", "watch", "stop", "snapshot", "resume", "resync", "only", "previous", "keys_only", "superseded", "not_writer", "max_staleness_ms", "mark_ms", "shard", "text", "key_text", "prefix_text", "start_text", "end_text", "session", "credit", "grant", "combine", "direct", "shards", "seen")
     PREFIX_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
@@ -708,6 +712,7 @@ class WatchRequest(_message.Message):
     COMBINE_FIELD_NUMBER: _ClassVar[int]
     DIRECT_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
+    SEEN_FIELD_NUMBER: _ClassVar[int]
     prefix: bytes
     start: bytes
     end: bytes
@@ -737,7 +742,8 @@ class WatchRequest(_message.Message):
     combine: bool
     direct: bool
     shards: int
-    def __init__(self, prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key: _Optional[bytes] = ..., watch: _Optional[int] = ..., stop: bool = ..., snapshot: bool = ..., resume: _Optional[bytes] = ..., resync: bool = ..., only: _Optional[_Iterable[_Union[EventKind, str]]] = ..., previous: bool = ..., keys_only: bool = ..., superseded: bool = ..., not_writer: _Optional[int] = ..., max_staleness_ms: _Optional[int] = ..., mark_ms: _Optional[int] = ..., shard: _Optional[int] = ..., text: bool = ..., key_text: _Optional[str] = ..., prefix_text: _Optional[str] = ..., start_text: _Optional[str] = ..., end_text: _Optional[str] = ..., session: _Optional[bytes] = ..., credit: _Optional[int] = ..., grant: _Optional[int] = ..., combine: bool = ..., direct: bool = ..., shards: _Optional[int] = ...) -> None: ...
+    seen: _containers.RepeatedCompositeFieldContainer[SessionPosition]
+    def __init__(self, prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key: _Optional[bytes] = ..., watch: _Optional[int] = ..., stop: bool = ..., snapshot: bool = ..., resume: _Optional[bytes] = ..., resync: bool = ..., only: _Optional[_Iterable[_Union[EventKind, str]]] = ..., previous: bool = ..., keys_only: bool = ..., superseded: bool = ..., not_writer: _Optional[int] = ..., max_staleness_ms: _Optional[int] = ..., mark_ms: _Optional[int] = ..., shard: _Optional[int] = ..., text: bool = ..., key_text: _Optional[str] = ..., prefix_text: _Optional[str] = ..., start_text: _Optional[str] = ..., end_text: _Optional[str] = ..., session: _Optional[bytes] = ..., credit: _Optional[int] = ..., grant: _Optional[int] = ..., combine: bool = ..., direct: bool = ..., shards: _Optional[int] = ..., seen: _Optional[_Iterable[_Union[SessionPosition, _Mapping]]] = ...) -> None: ...
 
 class WatchEvent(_message.Message):
     __slots__ = ("kind", "item", "previous", "place", "ordinal", "more", "cause", "transaction_id", "operation_id", "reason", "superseded_by", "traceparent", "writer", "token")

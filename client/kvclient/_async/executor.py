@@ -55,7 +55,6 @@ from kvcommon.status import CONNECT_FAILED, WOULD_BLOCK
 
 LAST_ATTEMPT_S = 0.1
 """A write is retried only if this much time is left, or as much as its previous attempt took."""
-_READS = frozenset((GET, GET_RESERVED, RANGE, TXN, TXN_READ_ONLY))
 
 
 class Executor:
@@ -197,20 +196,18 @@ class Executor:
     def _begin(self, calls: Sequence[Call]) -> None:
         """Give each strong write its request id, and tell the requests what the client has seen."""
         for call in calls:
-            if call.started < self._seen.recent_until and call.strong and call.method in _READS:
-                shard_map = self._router.map
-                if shard_map is not None and not call.request.session:
-                    call.request.session = self._seen.recent_token(call.request, shard_map.shards)
             if call.executes_once:
                 self.request_ids.begin(call)
-            if call.method.is_write and (self._seen.has_pending or not call.strong):
-                if call.method is TXN or call.method is DELETE_PREFIX:
-                    self._seen.fill_pending(call.request)
-                elif call.method in (PUT, DELETE, POP, INCREMENT):
-                    keys = (call.request.key,) if call.strong else ()
-                    self._seen.fill(call.request.seen, self._router.shard_for(call) or 0, keys)
-            elif call.method is TXN_READ_ONLY and self._seen.has_pending and call.request.compare:
-                self._seen.fill_pending(call.request)
+            method = call.method
+            if not (self._seen.has_pending if call.strong else method.is_write):
+                continue
+            if method is PUT or method is DELETE or method is INCREMENT or method is POP:
+                key = call.request.key if call.strong else None
+                self._seen.fill(call.request.seen, self._router.shard_for(call) or 0, key)
+            elif method is GET or method is GET_RESERVED:
+                self._seen.fill_get(call.request, self._router.shard_for(call) or 0)
+            elif method is TXN or method is TXN_READ_ONLY or method is RANGE or method is DELETE_PREFIX:
+                self._seen.fill_shards(call.request, method.is_write)
 
     def _start_attempt(self, calls: Sequence[Call], attempt: int, now: float, is_batch: bool) -> None:
         """Set the node and the deadline of each call's attempt, and probe the failed nodes that are due."""

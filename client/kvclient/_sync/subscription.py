@@ -117,9 +117,8 @@ class Subscription(ABC):
         )
         if self._shard_watches:
             raise invalid("watch", "is being opened by another task or thread; create a new one")
-        session = request.session
-        if request.consistency == kv_pb2.CONSISTENCY_STRONG and not session:
-            request.session = context.seen.recent_token(request, self._shards)
+        if request.consistency == kv_pb2.CONSISTENCY_STRONG:
+            context.seen.fill_shards(request, is_write=False)
         try:
             with self._mutex:
                 self._streams.ensure_running()
@@ -139,7 +138,7 @@ class Subscription(ABC):
                     self._changed.wait(deadline)
                     if progress != self._progress:
                         deadline = context.deadline(self._timeout)
-                request.session = session  # Only the start of the watch follows the client's writes.
+                del request.seen[:]  # Only the start of the watch follows the client's writes.
                 for watch in self._shard_watches.values():
                     watch.denial_grace_s = self._denial_grace_s()
         except BaseException:

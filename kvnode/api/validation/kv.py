@@ -150,6 +150,20 @@ def check_range(request: RangeRequest, shards: int) -> None:
     request.consistency = _consistency(request.consistency, READ_CONSISTENCIES)
     check_session(request.session)
     _check_staleness(request.consistency, request.max_staleness_ms)
+    check_awaited(request.seen)
+
+
+def check_awaited(positions: Any) -> None:
+    """Limit the eventual writes that a request names, because each of them may cost the read of a row."""
+    if len(positions) > limits.SHARDS_MAX:
+        raise InvalidRequest("seen", f"has {len(positions)} positions; send at most one for each shard")
+    count = sum([len(position.awaited) for position in positions])
+    if count > limits.AWAITED_WRITES_MAX:
+        raise InvalidRequest(
+            "seen",
+            f"awaits {count} writes, but the limit is {limits.AWAITED_WRITES_MAX}; "
+            "name only the latest write of each node, without its key",
+        )
 
 
 def check_range_limits(request: RangeRequest) -> None:
@@ -186,6 +200,7 @@ def check_watch(request: kv_pb2.WatchRequest, shards: int) -> None:
     consistency: Any = _consistency(request.consistency, READ_CONSISTENCIES)
     request.consistency = consistency
     check_session(request.session)
+    check_awaited(request.seen)
     if request.max_staleness_ms and request.consistency == EVENTUAL:
         raise InvalidRequest(
             "max_staleness_ms",

@@ -53,6 +53,7 @@ def check_txn(request: TxnRequest, shard_map: ShardMap) -> None:
         raise lease.misplaced_new_lease("then")
     kv.check_request_id(request.request)
     kv.check_session(request.session)
+    kv.check_awaited(request.seen)
     if len(request.turn):
         kv.check_turn(request.turn, "turn")
 
@@ -157,6 +158,7 @@ def _check_operation(request: Request, shard_map: ShardMap) -> None:
     if isinstance(request, GetRequest):
         _forbid("max_staleness_ms", request.max_staleness_ms > 0)
         _forbid("turn", request.turn is not None)
+        _forbid("seen", request.seen is not None)
         kv.check_key_field(request)
         return
     _forbid("if_revision", not isinstance(request, IncrementRequest) and request.if_revision is not None)
@@ -181,6 +183,7 @@ def _forbid(field: str, is_set: bool) -> None:
 
 def _check_range(request: RangeRequest) -> None:
     _forbid("max_staleness_ms", request.max_staleness_ms > 0)
+    _forbid("seen", len(request.seen) > 0)
     _forbid("start", len(request.start) > 0)
     _forbid("end", len(request.end) > 0)
     _forbid("page_token", len(request.page_token) > 0)

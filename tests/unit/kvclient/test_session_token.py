@@ -119,6 +119,6 @@ def test_client_names_its_own_writes_of_a_key_until_they_are_sequenced() -> None
         )
         response.sequenced = min(sequence - 1, 500)
         client.on_served(response, kv_pb2.PutRequest(key=key))
-    position = kv_pb2.SessionPosition()
-    client.fill(position, 0, keys)
-    assert [each.key for each in position.awaited] == keys[500:]
+    request = kv_pb2.TxnRequest(compare=[kv_pb2.Compare(key=key) for key in keys])
+    client.fill_shards(request, is_write=False)
+    assert [each.key for each in request.seen[0].awaited] == keys[500:]

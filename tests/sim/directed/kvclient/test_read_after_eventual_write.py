@@ -1,4 +1,4 @@
-"""Tests that strong reads wait briefly for their own client's or session's eventual writes."""
+"""Tests that strong reads return their own client's or session's eventual writes, or else fail."""
 
 from __future__ import annotations
 
@@ -8,11 +8,12 @@ from typing import Any
 
 import pytest
 
-from kvclient import AsyncClient, Get, Put, Range
-from kvclient._session import RECENT_S
+from kvclient import AsyncClient, Get, Put, Range, Unavailable, Value
+from kvclient._session import NAMED_IN_RANGES_MAX
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 PROMPT_S = 0.5
+OUTAGE_S = 3.0
 
 
 async def _get_many(kv: AsyncClient, key: str) -> bool:
@@ -99,22 +100,75 @@ async def test_many_and_concurrent_reads_return_the_clients_eventual_writes(
     await asyncio.gather(write_and_read("{large}", 300), *(write_and_read(str(at), 10) for at in range(20)))
 
 
-@pytest.mark.interpreted
-@on_simulated_cluster()
-async def test_stranded_write_delays_only_the_first_reads_of_its_key(
-    cluster: SimulatedCluster, kv: AsyncClient
-) -> None:
-    """The read does not fail (invariant 34)."""
+def value_of(found: Value | None) -> bytes | None:
+    return None if found is None else found.value
+
+
+async def strand(cluster: SimulatedCluster, kv: Any, *keys: str) -> str:
+    """Write the keys at a follower, which fails before it has replicated them."""
     follower = next(name for name in cluster.nodes if not cluster.node(name).replicas[0].is_leader)
     cluster.cut_off(follower)
-    await put_at(follower, cluster, kv, "{a}stranded")
+    for key in keys:
+        await put_at(follower, cluster, kv, key)
+    cluster.nodes[follower].kill()
+    return follower
 
-    async def seconds_to_miss(key: str) -> float:
-        started = cluster.loop.time()
-        assert await kv.get(key) is None
-        return cluster.loop.time() - started
 
-    assert await seconds_to_miss("{a}other") < PROMPT_S
-    assert await seconds_to_miss("{a}stranded") < RECENT_S + PROMPT_S
-    await asyncio.sleep(RECENT_S)
-    assert await seconds_to_miss("{a}stranded") < PROMPT_S
+async def bring_back(cluster: SimulatedCluster, node: str, after_s: float = 0.0) -> None:
+    await asyncio.sleep(after_s)
+    cluster.network.heal()
+    cluster.nodes[node].start()
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("in_session", [False, True])
+@pytest.mark.parametrize("read", READS)
+@on_simulated_cluster(shards=1)
+async def test_strong_read_fails_rather_than_miss_a_stranded_write(
+    cluster: SimulatedCluster, kv: AsyncClient, read: str, in_session: bool
+) -> None:
+    async with await cluster.client() as other:
+        writer: Any = other.session() if in_session else kv
+        origin = await strand(cluster, writer, "key/")
+        reader: Any = kv.session(writer.token_text) if in_session else kv
+        for _ in range(2):
+            with pytest.raises(
+                Unavailable, match=f"eventual write at {origin}, which has not reached the log"
+            ):
+                await READS[read](reader, "key/")
+        _, found = await asyncio.gather(bring_back(cluster, origin, 1.0), READS[read](reader, "key/"))
+        assert found
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster(shards=1)
+async def test_stranded_write_delays_no_other_read(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    await kv.put("a/stranded", "committed")
+    await strand(cluster, kv, "a/stranded")
+    await asyncio.sleep(OUTAGE_S)
+    waiting = [asyncio.create_task(kv.get("a/stranded")) for _ in range(20)]
+    started = cluster.loop.time()
+    assert await asyncio.gather(*(kv.get(f"a/{number}") for number in range(20))) == [None] * 20
+    assert await kv.count(prefix="b/") == 0
+    assert not await _mirror(kv, "b/")
+    assert value_of(await kv.get("a/stranded", consistency="bounded", max_staleness=5.0)) == b"committed"
+    async with await cluster.client() as other:
+        assert value_of(await other.get("a/stranded")) == b"committed"
+    assert cluster.loop.time() - started < PROMPT_S
+    await kv.put("a/stranded", "replaced")
+    assert [value_of(each) for each in await asyncio.gather(*waiting)] == [b"replaced"] * 20
+    assert await kv.count(prefix="a/") == 1
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster(shards=1)
+async def test_range_waits_for_more_writes_than_its_request_names(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    keys = [f"a/{number}" for number in range(NAMED_IN_RANGES_MAX + 1)]
+    origin = await strand(cluster, kv, *keys)
+    await kv.put(keys[-1], "replaced")
+    with pytest.raises(Unavailable, match=f"shard 0: .* eventual write at {origin}"):
+        await kv.count(prefix="a/")
+    _, count = await asyncio.gather(bring_back(cluster, origin, 1.0), kv.count(prefix="a/"))
+    assert count == len(keys)
