@@ -135,7 +135,15 @@ REMAINING = (
         DEPLOYMENT,
         "PATH=$PATH:build/tools/bin actionlint -shellcheck= -pyflakes= .github/workflows/*.yml",
     ),
-    Group("model", DEPLOYMENT, f"{IN_BACKGROUND} {PYTEST} tests/model", variables=SOURCES),
+    # The result of these searches depends only on the model, and not on the Python code.
+    Group(
+        "model",
+        DEPLOYMENT,
+        f"{IN_BACKGROUND} {PYTEST} tests/model",
+        variables=SOURCES,
+        smoke=f"{IN_BACKGROUND} {PYTEST} -k old_is_new tests/model",
+        own_files=("tests/model/*",),
+    ),
     Group("wire", CLUSTERS, f"{PYTEST} tests/wire", variables=SOURCES),
     # The image of these tests is pure Python, so they run while the rest of their lane waits for the wheel.
     Group(
@@ -144,7 +152,7 @@ REMAINING = (
         f"{PYTEST} tests/kubernetes",
         variables=SOURCES,
         smoke=f"{PYTEST} -m smoke tests/kubernetes",
-        parts=_parts(f"{PYTEST} tests/kubernetes", "kubernetes", 2, "smoke"),
+        parts=_parts(f"{PYTEST} tests/kubernetes", "kubernetes", 3, "smoke"),
         own_files=(
             "tests/kubernetes/*",
             "deploy/helm/*",

@@ -59,6 +59,10 @@ class Write(Value):
         self.is_pinned = is_pinned
         self.kept_ttl_ms = kept_ttl_ms
         self.seen_ttl = seen_ttl
+        self.size_bytes: int = len(key) + len(self.value) + 64
+        """The approximate encoded size."""
+        for latest in seen.after:
+            self.size_bytes += len(latest.node) + 16
         # These fields change on the write's way into the log. Set them only on a `copy`.
         self.skipped = 0
         self.replaced_by = 0
@@ -133,14 +137,6 @@ class Write(Value):
     def value(self) -> bytes:
         """The value of a put. Empty for other writes."""
         return self.change if isinstance(self.change, bytes) else b""
-
-    @property
-    def size_bytes(self) -> int:
-        """The approximate encoded size."""
-        size_bytes = len(self.key) + len(self.value) + 64
-        for latest in self.seen.after:
-            size_bytes += len(latest.node) + 16
-        return size_bytes
 
     @property
     def growth_bytes(self) -> int:
