@@ -22,6 +22,8 @@ SESSION = kv_pb2.CONSISTENCY_SESSION
 BOUNDED = kv_pb2.CONSISTENCY_BOUNDED
 LONG_KEY = bytes(rules.KEY_SIZE_BYTES_MAX + 1)
 LONG_TOKEN = bytes(limits.SESSION_TOKEN_SIZE_BYTES_MAX + 1)
+ALL_AWAITED = kv_pb2.SessionPosition(awaited=[kv_pb2.AwaitedWrite(key=b"k")] * limits.AWAITED_WRITES_MAX)
+ONE_AWAITED = kv_pb2.SessionPosition(shard=1, awaited=[kv_pb2.AwaitedWrite(key=b"k")])
 
 Put = kv_pb2.PutRequest
 Get = kv_pb2.GetRequest
@@ -95,6 +97,9 @@ BAD: dict[str, tuple[Any, str]] = {
     "long prefix": (Range(prefix=bytes(rules.KEY_SIZE_BYTES_MAX + 2)), "prefix"),
     "prefix and text": (Range(prefix=b"a", prefix_text="a"), "prefix_text"),
     "large page": (Range(limit=limits.RANGE_LIMIT_MAX + 1), "limit"),
+    "range that awaits too many writes": (Range(seen=[ALL_AWAITED, ONE_AWAITED]), "seen"),
+    "watch that awaits too many writes": (Watch(seen=[ALL_AWAITED, ONE_AWAITED]), "seen"),
+    "more positions than shards": (Range(seen=[kv_pb2.SessionPosition()] * (limits.SHARDS_MAX + 1)), "seen"),
     "long page token": (Range(page_token=LONG_KEY), "page_token"),
     "unknown shard": (Range(shard=8), "shard"),
     "batch with too many operations": (
@@ -132,6 +137,7 @@ GOOD = [
     Get(key=b"k", consistency=BOUNDED, max_staleness_ms=1),
     Get(key=b"k", consistency=SESSION, session=kv_pb2.SessionToken().SerializeToString()),
     Range(),
+    Range(seen=[ALL_AWAITED]),
     Range(prefix=LONG_KEY, limit=limits.RANGE_LIMIT_MAX, shard=7),
     Range(start=b"a", end=b"b", page_token=b"a"),
     kv_pb2.BatchRequest(),
