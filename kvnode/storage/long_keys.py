@@ -19,6 +19,8 @@ from __future__ import annotations
 from hashlib import sha256
 from typing import Final
 
+from kvnode.invariant import invariant
+
 LINK_SIZE_BYTES: Final = 511
 """The size of the longest key that LMDB accepts. Only links have this size."""
 ROOT_SIZE_BYTES: Final = 2
@@ -63,6 +65,7 @@ def path_of(root: bytes, key: bytes) -> tuple[list[tuple[bytes, bytes]], bytes]:
     while len(rest) >= LINK_SIZE_BYTES:
         link = rest[:LINK_SIZE_BYTES]
         node = child_of(node, link)
+        invariant(len(node) < LINK_SIZE_BYTES, "a key of %s bytes is too long for the store", len(key))
         links.append((link, node))
         rest = node + rest[LINK_SIZE_BYTES:]
     return links, rest

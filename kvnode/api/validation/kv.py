@@ -164,6 +164,9 @@ def check_awaited(positions: Any) -> None:
             f"awaits {count} writes, but the limit is {limits.AWAITED_WRITES_MAX}; "
             "name only the latest write of each node, without its key",
         )
+    for position in positions:
+        if any(len(write.key) > rules.KEY_SIZE_BYTES_MAX for write in position.awaited):
+            raise InvalidRequest("seen", f"awaits a key of more than {rules.KEY_SIZE_BYTES_MAX} bytes")
 
 
 def check_range_limits(request: RangeRequest) -> None:
