@@ -159,7 +159,7 @@ class _NodeSeen:
             self.message.sequence = self.sequence = sequence
 
     def on_written(self, key: bytes, sequence: int, served: kv_pb2.Served) -> None:
-        """Add a write of the client, and occasionally forget those that the node has seen in the log."""
+        """Add a write of the client, and occasionally forget those that the node has applied."""
         incarnation: int = served.incarnation
         self.add(incarnation, sequence)
         last = self.own.get(key)

@@ -49,11 +49,22 @@ class ShardQueue:
     def conflicts(self, wanted: Locks, me: Txn | None) -> tuple[Txn, ...]:
         """Return the transactions other than `me` whose locks or claims conflict with `wanted`."""
         locks = self.replica.machine.transactions.locks
+        wanted = self._upgraded(wanted)
         held = self._holders(wanted, me)
         claimed = self.claims.conflicts(wanted, me)
         if work := locks.take_work() + self.claims.take_work():
             self._work_queue.charge_locks(work)
         return held + claimed if claimed else held
+
+    def _upgraded(self, wanted: Locks) -> Locks:
+        """Return the locks with exclusive ones for the keys that have blocked eventual writes.
+
+        Such a write is applied only when its key has no lock, so overlapping shared locks would starve it.
+        """
+        blocked = self.replica.machine.eventual.blocked
+        if not blocked:
+            return wanted
+        return Locks(wanted.writes + tuple(blocked.covered_by(wanted)), wanted.reads, wanted.ranges)
 
     def _holders(self, wanted: Locks, me: Txn | None) -> tuple[Txn, ...]:
         holders = self.replica.machine.transactions.locks.conflicts(wanted, me)
@@ -131,10 +142,11 @@ class ShardQueue:
             self._defer_wake()
             return False
         table = locks
-        holders = self._holders(waiter.wanted, waiter.me)
+        wanted = self._upgraded(waiter.wanted)
+        holders = self._holders(wanted, waiter.me)
         if not holders:
             table = self.claims
-            holders = table.conflicts(waiter.wanted, waiter.me)
+            holders = table.conflicts(wanted, waiter.me)
         work = locks.take_work() + self.claims.take_work()
         if holders:  # The last one is likely to release its locks last.
             waiter.blocker = (holders[-1], table.held(holders[-1]))

@@ -1,7 +1,7 @@
 """Keeps a strong request from overtaking its client's eventual writes of the keys that it depends on.
 
 One rule holds for reads, writes, transactions and the start of a watch: the request waits until those writes
-are in the log, and fails with a definite error at its deadline (invariant 11). A read would otherwise return
+are applied, and fails with a definite error at its deadline (invariant 11). A read would otherwise return
 an older value than its client has written. An increment or a change of the TTL would discard the value that
 it should build on, because a strong write supersedes the eventual puts that reach the log after it.
 """
@@ -64,13 +64,13 @@ def _is_applied(replica: Replica | None, awaited: AwaitedWrite) -> bool:
     write = awaited.write
     if write is None:
         return True
-    return replica is not None and replica.machine.eventual.sequenced.reflects(
-        origin_of(write), write.sequence
+    return replica is not None and replica.machine.eventual.has_applied(
+        origin_of(write), write.sequence, awaited.key
     )
 
 
-def lacking_origin(services: Services, replica: Replica, awaited: list[AwaitedWrite]) -> NodeName:
-    """Drop settled writes from the end of `awaited`. Return the origin of the last one that remains, or "".
+def are_settled(services: Services, replica: Replica, awaited: list[AwaitedWrite]) -> bool:
+    """Drop settled writes from the end of `awaited`. Return True if none remains.
 
     A write is settled if the replica has applied it or a write that replaces it, or if it is lost.
     """
@@ -84,13 +84,13 @@ def lacking_origin(services: Services, replica: Replica, awaited: list[AwaitedWr
             and not (len(last.key) and replica.machine.eventual.is_replaced(last.key, write))
             and not session.is_lost(replica, write, services.shard_map)
         ):
-            return write.node
+            return False
         awaited.pop()
-    return ""
+    return True
 
 
 class AwaitOwnWrites(Operation[None]):
-    """Waits until each of some eventual writes is in a shard's log, has been replaced, or is lost."""
+    """Waits until each of some eventual writes is applied in a shard, has been replaced, or is lost."""
 
     def __init__(
         self, services: Services, context: RequestContext, shard: Shard, awaited: list[AwaitedWrite]
@@ -105,7 +105,7 @@ class AwaitOwnWrites(Operation[None]):
         local = self.services.local
         replica = local.replicas.get(self._shard)
         if replica is not None and not replica.installing:
-            lacking_origin(self.services, replica, self._writes)
+            are_settled(self.services, replica, self._writes)
         if not self._writes:
             self.finish(None)
             return
@@ -123,12 +123,11 @@ class AwaitOwnWrites(Operation[None]):
             self.wait_for_leader(plan)
 
     def _is_wait_over(self, replica: Replica) -> bool:
-        return not (replica.is_leader and lacking_origin(self.services, replica, self._writes))
+        return not replica.is_leader or are_settled(self.services, replica, self._writes)
 
     def _on_waited(self, replica: Replica, _: None) -> None:
-        origin = lacking_origin(self.services, replica, self._writes)
-        if origin and replica.is_leader:
-            raise not_in_log(self._shard, self._writes[-1].key, origin)
+        if not are_settled(self.services, replica, self._writes) and replica.is_leader:
+            raise not_applied(replica, self._writes[-1])
         self.context.timeline.enter(ADMISSION)
         self.advance()
 
@@ -147,18 +146,26 @@ class AwaitOwnWrites(Operation[None]):
         self.advance()
 
 
-def not_in_log(shard: Shard, key: bytes, origin: NodeName) -> Unavailable:
-    """Return the error for a request whose time has ended before a write of `origin` was settled."""
-    origin = origin[: limits.MEMBER_NAME_SIZE_MAX]
+def not_applied(replica: Replica, awaited: AwaitedWrite) -> Unavailable:
+    """Return the error for a request whose time has ended before the write was settled."""
+    write = awaited.write
+    assert write is not None
+    node = write.node[: limits.MEMBER_NAME_SIZE_MAX]
+    # A token's filter may also match a key that the session has not written, and nobody should replace that.
+    is_exact = bool(awaited.key) and not write.keys
+    state = "has not reached the log"
+    advice = f"try again when {node} is back, or "
+    advice += (
+        "replace the key with an unconditional put or delete" if is_exact else "use a new client and session"
+    )
+    if replica.machine.eventual.sequenced.reflects(origin_of(write), write.sequence):
+        state = "waits for a transaction's lock"
+        advice = "try again"
     problem = (
-        f"the request depends on this client's eventual write at {origin}, which has not reached the log; "
-        f'nothing was stored: try again when {origin} is back, read with consistency "bounded"'
+        f"the request follows this {'session' if write.keys else 'client'}'s eventual write at {node}, "
+        f"which {state}; the request had no effect: {advice}; a read with max_staleness does not wait"
     )
-    if not key:
-        return Unavailable(f"shard {shard}: {problem}, or use another client and session", shard=shard)
-    name = quote_key(key)
-    return Unavailable(
-        f"key {name}: {problem}, or replace the key with an unconditional put or delete",
-        shard=shard,
-        key=name,
-    )
+    if not is_exact:
+        return Unavailable(f"shard {replica.shard}: {problem}", shard=replica.shard)
+    name = quote_key(awaited.key)
+    return Unavailable(f"key {name}: {problem}", shard=replica.shard, key=name)

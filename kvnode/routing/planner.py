@@ -243,9 +243,11 @@ class Planner:
             if origin and replica.applied >= replica.raft.term_start_index:
                 raise session.write_lost(shard, origin)
             # The session has seen an eventual write that only another replica has. ReadIndex cannot fetch it.
+            origin = session.lacking_origin(replica, read.seen)
+            advice = f" when {origin} has replicated its eventual writes, or start a new session"
             raise Unavailable(
                 f"shard {shard}: {self._me} has not yet received all writes that the session has seen; "
-                "try again",
+                f"try again{advice if origin else ''}",
                 shard=shard,
             )
         # A leader that exceeds the staleness bound has not heard from a majority, so it needs ReadIndex too.

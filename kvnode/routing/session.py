@@ -172,6 +172,14 @@ def has_write(replica: Replica, origin: Origin, sequence: int) -> bool:
     )
 
 
+def lacking_origin(replica: Replica, seen: SessionPosition | None) -> NodeName:
+    """Return a node whose write the session has seen and the replica lacks, or an empty string."""
+    for each in [] if seen is None else seen.origins:
+        if not has_write(replica, origin_of(each), each.sequence):
+            return each.node[: limits.MEMBER_NAME_SIZE_MAX]
+    return ""
+
+
 def departed_origin(replica: Replica, seen: SessionPosition | None, shard_map: ShardMap) -> NodeName:
     """Return a former member whose write the session has seen and the replica lacks, or an empty string."""
     for each in [] if seen is None else seen.origins:
@@ -283,7 +291,7 @@ def _encode(
     origins: list[OriginPosition] = []
     for each in needed:
         # The applied index covers every write that this replica has applied.
-        if replica.machine.eventual.sequenced.reflects(origin_of(each), each.sequence):
+        if replica.machine.eventual.has_applied(origin_of(each), each.sequence):
             revision = max(revision, replica.applied)
         else:
             origins.append(each)

@@ -440,7 +440,9 @@ class EventualWrite(Operation[bytes]):
         )
         served.sequence = write.sequence
         served.incarnation = write.origin.incarnation
-        served.sequenced = replica.machine.eventual.sequenced[replica.me]
+        eventual = replica.machine.eventual
+        watermark = eventual.sequenced[replica.me]
+        served.sequenced = watermark if eventual.has_applied(replica.me, watermark) else 0
         if isinstance(request, PutRequest):
             self.finish(PutResponse(operation_id=name, acks=acks, served=served).encode())
         elif isinstance(request, DeleteRequest):

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from kvnode.protocol.eventual.write import Write
 from kvnode.protocol.two_phase_commit.locks import Locks
-from kvnode.types import Index, Origin
+from kvnode.types import Index, NodeName, Origin
 
 
 class BlockedWrites:
@@ -26,6 +26,8 @@ class BlockedWrites:
         self._by_key: dict[bytes, list[Write]] = {}
         self._numbers: dict[bytes, list[int]] = {}
         self._sorted_keys: list[bytes] = []
+        self._by_node: dict[tuple[NodeName, bytes], dict[int, Write]] = {}
+        """The writes of a node to a key, by number. The empty key stands for all keys."""
 
     def __len__(self) -> int:
         return len(self._writes)
@@ -46,6 +48,8 @@ class BlockedWrites:
             insort(self._sorted_keys, write.key)
         self._by_key.setdefault(write.key, []).append(write)
         self._numbers.setdefault(write.key, []).append(number)
+        for key in (write.key, b""):
+            self._by_node.setdefault((write.origin.node, key), {})[number] = write
 
     def covered_by(self, locks: Locks) -> list[bytes]:
         """Return the distinct keys with blocked writes that any of the locks covers."""
@@ -67,11 +71,24 @@ class BlockedWrites:
         for number, write in taken:
             self.work -= self._work.pop(number)
             self.size_bytes -= len(write.key) + len(write.value)
+            for key in (write.key, b""):
+                group = (write.origin.node, key)
+                del self._by_node[group][number]
+                if not self._by_node[group]:
+                    del self._by_node[group]
         return taken
 
     def at_key(self, key: bytes) -> list[Write]:
         """Return the blocked writes of a key, in order."""
         return self._by_key.get(key, [])
+
+    def has_up_to(self, origin: Origin, sequence: int, key: bytes) -> bool:
+        """Return True if this write or an earlier one of its node is blocked at `key`, or at any if empty."""
+        writes = self._by_node.get((origin.node, key))
+        if writes is None:
+            return False
+        first = writes[next(iter(writes))]  # A node's writes enter the log in order.
+        return (first.origin.incarnation, first.sequence) <= (origin.incarnation, sequence)
 
     def keys(self) -> Iterator[bytes]:
         """Return the keys that have blocked writes, in arbitrary order."""

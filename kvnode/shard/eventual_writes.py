@@ -15,7 +15,7 @@ from kvnode.protocol.counter_value import plus
 from kvnode.protocol.eventual.conflict import HORIZON, Register, note_expired, note_replaced
 from kvnode.protocol.eventual.content import Content
 from kvnode.protocol.eventual.seen import Seen, Vector, covers, origin_of, union
-from kvnode.protocol.eventual.watermarks import Watermarks
+from kvnode.protocol.eventual.watermarks import EVERYTHING, Watermarks
 from kvnode.protocol.eventual.write import Write, decode_write
 from kvnode.protocol.two_phase_commit.locks import WORK_COUNTED_MIN, Locks, LockTable
 from kvnode.shard.apply_result import Sequenced
@@ -110,6 +110,20 @@ class EventualWrites:
             for write in writes:
                 if write.key not in used:
                     write.order = self.order_after(index, write.old, part.after)
+
+    def has_applied(self, origin: Origin, sequence: int, key: bytes = b"") -> bool:
+        """Return True if the rows reflect the origin's writes up to `sequence`, of `key` or of all keys.
+
+        The watermark alone does not show this, because it also covers the writes that a lock has blocked.
+        """
+        sequenced = self.sequenced
+        if not sequenced.reflects(origin, sequence):
+            return False
+        if not self.blocked:
+            return True
+        # A later write may stand for a coalesced one, and a retired origin no longer tells which.
+        last = EVERYTHING if sequenced[origin] == EVERYTHING else max(sequence, sequenced.needed(origin))
+        return not self.blocked.has_up_to(origin, last, key)
 
     def is_replaced(self, key: bytes, write: OriginPosition) -> bool:
         """Return True if a later write of the key has replaced this eventual write."""

@@ -11,7 +11,7 @@ from kvnode.errors import Compacted, Unavailable
 from kvnode.protocol.two_phase_commit.locks import Interval
 from kvnode.routing import session
 from kvnode.routing.operation import Services
-from kvnode.routing.own_writes import lacking_origin, not_in_log, own_writes
+from kvnode.routing.own_writes import are_settled, not_applied, own_writes
 from kvnode.runtime.request_context import RequestContext
 from kvnode.types import BOUNDED, SESSION, STRONG, Seconds, Shard
 from kvnode.watch.filter import Filter
@@ -26,10 +26,10 @@ class WatcherOpener:
     services: Services
 
     async def wait_for_own_writes(self, request: kv_pb2.WatchRequest, shard: Shard, until: Seconds) -> None:
-        """Wait until the log has the client's eventual writes of the keys that a new watch selects.
+        """Wait until the replica has the client's eventual writes of the keys that a new watch selects.
 
         Raises:
-            Unavailable: A write has not reached the log by `until`.
+            Unavailable: A write has not been applied by `until`.
         """
         services = self.services
         replica = services.local.replicas.get(shard)  # Without one, the node that feeds the proxy waits.
@@ -43,10 +43,10 @@ class WatcherOpener:
             watched = Filter.of(request)
             awaited = own_writes(services, shard, token, seen, {}, [Interval(watched.start, watched.end)])
         await services.local.wait_for_writes(
-            replica, lambda: not lacking_origin(services, replica, awaited), until, RequestContext(until)
+            replica, lambda: are_settled(services, replica, awaited), until, RequestContext(until)
         )
-        if origin := lacking_origin(services, replica, awaited):
-            raise not_in_log(shard, awaited[-1].key, origin)
+        if not are_settled(services, replica, awaited):
+            raise not_applied(replica, awaited[-1])
 
     async def open(
         self,

@@ -16,7 +16,7 @@ from typing import Any, Protocol
 import grpc
 
 from kvapi.v1 import kv_pb2
-from kvclient import AsyncClient, AsyncSession, Consistency, Delete, Get, KvError, Put
+from kvclient import AsyncClient, AsyncSession, Consistency, Delete, Get, KvError, Put, Range
 from kvnode.errors import KvnodeError
 
 from .eventual_promise import Access, Action, status_of
@@ -67,12 +67,15 @@ async def query_status(journal: Journal, kv: AsyncClient, write: Access) -> bool
 
 
 async def delete_unrelated_keys(kv: AsyncClient, rng: random.Random) -> None:
-    """Let one key expire and delete another, so that the shards have tombstones to collect."""
+    """Let one key expire and delete another, so that the shards have tombstones to collect.
+
+    The deletion takes shared locks on the owners' keys, which block their eventual writes.
+    """
     key = f"unrelated/{rng.randrange(1 << 32)}"
     with suppress(KvError):
         await kv.put(f"{key}/expired", "x", ttl=SHORT_TTL_S, timeout=TIMEOUT_S)
         await kv.put(key, "x", timeout=TIMEOUT_S)
-        await kv.delete(key, timeout=TIMEOUT_S)
+        await kv.txn().then(Range(prefix="owned/", limit=1), Delete(key)).commit(timeout=TIMEOUT_S)
 
 
 class KeyOwner:

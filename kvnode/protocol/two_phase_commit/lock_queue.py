@@ -2,7 +2,7 @@
 
 Invariants:
 
-- No waiter overtakes an older transaction that wants a conflicting lock.
+- No waiter overtakes an older one that has priority and wants a conflicting lock.
 - A woken waiter can proceed, so each release of a hot key wakes one transaction and not all of them.
 - Every remaining waiter waits for a lock holder, an older waiter, or a waiter that was just woken. Each of
   those eventually releases its locks.
@@ -23,7 +23,18 @@ from kvnode.types import Txn
 class Waiter:
     """A transaction or a single write that waits for locks."""
 
-    __slots__ = ("age", "ahead", "blocker", "is_next", "is_queued", "me", "number", "token", "wanted")
+    __slots__ = (
+        "age",
+        "ahead",
+        "blocker",
+        "has_priority",
+        "is_next",
+        "is_queued",
+        "me",
+        "number",
+        "token",
+        "wanted",
+    )
 
     def __init__(self, age: Txn, wanted: Locks, me: Txn | None, token: Token[None]) -> None:
         """Create a waiter.
@@ -34,12 +45,14 @@ class Waiter:
         self.wanted = wanted
         self.me = me
         self.token = token
+        self.has_priority = me is not None
+        """True if younger waiters must not overtake this one. A write gets this after a while."""
         self.is_next = False
         """True once the waiter has been chosen to proceed."""
         self.is_queued = False
         self.number = 0
         self.ahead: list[Waiter] = []
-        """The older transactions that want conflicting locks. Some may have left the queue."""
+        """The older waiters with priority that want conflicting locks. Some may have left the queue."""
         self.blocker: tuple[Txn, Locks] | None = None
         """A holder and its locks from the last failed check. No check is needed while it holds them."""
 
@@ -71,9 +84,9 @@ class LockQueue:
         waiter.is_queued = True
         for other in self._wanted.conflicting(waiter.wanted, False):
             if other.age <= waiter.age:
-                if other.me is not None:
+                if other.has_priority:
                     waiter.ahead.append(other)
-            elif waiter.me is not None:
+            elif waiter.has_priority:
                 other.ahead.append(waiter)
         self._wanted.add(waiter, waiter.wanted)
         insort(self._waiters, waiter, key=Waiter.order)

@@ -148,7 +148,7 @@ MUTANTS = (
         "own-writes-not-awaited",
         "A strong write overtakes its client's stranded write of the key that it depends on.",
         ("program-order",),
-        (Change("kvnode.routing.session", "return found[: limits.AWAITED_WRITES_MAX]", "return []"),),
+        (Change("kvnode.routing.own_writes", "found[: limits.AWAITED_WRITES_MAX]", "found[:0]"),),
     ),
     Mutant(
         "no-gap-for-a-late-write",

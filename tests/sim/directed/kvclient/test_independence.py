@@ -85,8 +85,8 @@ async def assert_prompt(kv: AsyncClient, names: list[str], key: str, rounds: int
 
 
 @asynccontextmanager
-async def locked(cluster: SimulatedCluster, kv: AsyncClient) -> AsyncIterator[str]:
-    """Yield a key of shard 0 that a transaction keeps locked during the block."""
+async def locked(cluster: SimulatedCluster, kv: AsyncClient, *reads: Get) -> AsyncIterator[str]:
+    """Yield a key of shard 0 that a transaction keeps locked during the block, like those of `reads`."""
 
     def send(original: Any, node: str, request: Any, deadline: float, span: Any, callback: Any) -> Any:
         if isinstance(request, (DecideRequest, ResolveRequest)):
@@ -100,7 +100,7 @@ async def locked(cluster: SimulatedCluster, kv: AsyncClient) -> AsyncIterator[st
         for name in cluster.nodes:
             leaders = cluster.node(name).serving.two_phase.coordinators.leaders
             patch.setattr(leaders, "send", partial(send, leaders.send))
-        await kv.txn().then(Put(key_in(1, 2), "0"), Put(key, "0")).commit()
+        await kv.txn().then(Put(key_in(1, 2), "0"), Put(key, "0"), *reads).commit()
         yield key
         assert cluster.node("n1").replicas[0].machine.transactions.locks.writer(key.encode())
 

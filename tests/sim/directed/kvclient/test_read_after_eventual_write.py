@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+import itertools
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
 
 from kvclient import AsyncClient, Get, Put, Range, Unavailable, Value
-from kvclient._session import NAMED_IN_RANGES_MAX
+from kvclient._session import _PRUNED_FROM, NAMED_IN_RANGES_MAX
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.directed.kvclient.test_independence import key_in, locked, repeating
+from tests.sim.network import LinkQuality
 
 PROMPT_S = 0.5
 OUTAGE_S = 3.0
@@ -172,3 +176,59 @@ async def test_range_waits_for_more_writes_than_its_request_names(
         await kv.count(prefix="a/")
     _, count = await asyncio.gather(bring_back(cluster, origin, 1.0), kv.count(prefix="a/"))
     assert count == len(keys)
+
+
+@asynccontextmanager
+async def read_by_transactions(cluster: SimulatedCluster, key: str, readers: int) -> AsyncIterator[None]:
+    """Let another client's transactions across shards take shared locks on the key, which overlap."""
+    cluster.network.set_quality(LinkQuality(latency_s_min=0.005, latency_s_mean=0.003, spike_probability=0))
+    numbers = itertools.count()
+    rng = cluster.loop.random("readers")
+    async with await cluster.client() as other:
+
+        async def transact() -> None:
+            await asyncio.sleep(rng.uniform(0.0, 0.05))  # Transactions in lockstep would leave gaps.
+            puts = [Put(key_in(shard, 2) + str(next(numbers)), "v") for shard in range(2)]
+            await other.txn().then(Get(key), *puts).commit()
+
+        async with repeating(transact, readers):
+            await asyncio.sleep(0.3)
+            yield
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("in_session", [False, True])
+@pytest.mark.parametrize("read", READS)
+@on_simulated_cluster(shards=2)
+async def test_strong_read_waits_for_an_eventual_write_that_a_shared_lock_blocks(
+    cluster: SimulatedCluster, kv: AsyncClient, read: str, in_session: bool
+) -> None:
+    """The write is in the log but not applied. Later responses must not make the client forget it."""
+    key = key_in(0, 2) + "key/"
+    writer: Any = kv.session() if in_session else kv
+    async with locked(cluster, kv, Get(key)):
+        await put_at("n1", cluster, writer, key)
+        await asyncio.sleep(0.1)
+        assert cluster.node("n1").replicas[0].machine.eventual.blocked
+        await asyncio.gather(
+            *(put_at("n1", cluster, kv, f"{key_in(0, 2)}/{at}") for at in range(_PRUNED_FROM))
+        )
+        assert await writer.get(key_in(0, 2) + "unrelated", consistency="strong") is None
+        async with await cluster.client() as other:
+            reader: Any = other.session(writer.token_text) if in_session else kv
+            with pytest.raises(Unavailable, match="waits for a transaction's lock"):
+                await READS[read](reader, key)
+    assert await READS[read](writer, key)
+
+
+@pytest.mark.parametrize("consistency", ["eventual", "strong"])
+@on_simulated_cluster(shards=2)
+async def test_overlapping_shared_locks_do_not_starve_a_write(
+    cluster: SimulatedCluster, kv: AsyncClient, consistency: Any
+) -> None:
+    async with read_by_transactions(cluster, "price", readers=24):
+        for price in (b"1", b"2", b"3", b"4", b"5"):
+            began = cluster.loop.time()
+            await kv.put("price", price, consistency=consistency)
+            assert value_of(await kv.get("price")) == price
+            assert cluster.loop.time() - began < PROMPT_S
