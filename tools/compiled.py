@@ -233,6 +233,7 @@ SERVER = (
     "kvnode/space/peers.py",
     "kvnode/storage/checksums.py",
     "kvnode/storage/digests.py",
+    "kvnode/storage/fragments.py",
     "kvnode/storage/frame.py",
     "kvnode/storage/live_records.py",
     "kvnode/storage/long_keys.py",

@@ -403,8 +403,7 @@ class Snapshots:
         shard = replica.shard
         refusal = self._refusals.get(shard)
         room_bytes = self.space.snapshot_room_bytes(sender)
-        is_paused = refusal and self.driver.loop.time() < refusal.until and room_bytes <= refusal.room_bytes
-        if is_paused or (refusal and self.space.is_compacting):
+        if refusal and self.driver.loop.time() < refusal.until and room_bytes <= refusal.room_bytes:
             self.space.on_snapshot_refused()
             return False
         is_short = self.space.is_short_for_snapshots or not self._refusals.keys().isdisjoint(

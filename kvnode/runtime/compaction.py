@@ -2,14 +2,12 @@
 
 A *repack* turns partly empty pages into free pages inside the store's file. A full node starts one by itself.
 A *compaction* (`kvctl node compact`) returns the free pages to the file system by making a copy
-(`storage.store_copy`). A node starts one by itself if it cannot reuse its free pages. Both advance in short
-steps on the store thread, so flushes can run between the steps.
+(`storage.store_copy`). Both advance in short steps on the store thread, so flushes can run between the steps.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 
@@ -35,7 +33,6 @@ logger = structlog.get_logger(__name__)
 STEP_SIZE_BYTES = 1024 * 1024
 REPACK_STEP_SIZE_BYTES_MIN = 32 * 1024
 REPACK_RETRY_INTERVAL_S = 1.0
-COMPACTION_RETRY_INTERVAL_S = 30.0
 MARGIN_BYTES_MIN = 128 * 1024
 COMPACTION_SHARE = 0.25
 """The fraction of the time that a compaction may use while the node serves requests."""
@@ -61,16 +58,9 @@ class Compaction(Subsystem):
         self._repack_position = b""
         """The position of a repack that is running or was interrupted."""
         self.status = cluster_pb2.CompactionStatus()
-        self._next_compaction_at = -math.inf
 
     def tick(self) -> None:
-        """Start a repack if the node is full and rows were deleted, or a compaction if the node needs one."""
-        if self._space.wants_compaction and self._driver.time() >= self._next_compaction_at:
-            self._next_compaction_at = self._driver.time() + COMPACTION_RETRY_INTERVAL_S
-            try:
-                self.compact()
-            except (NoSpace, Unavailable) as error:
-                logger.warning("cannot compact the store", error=str(error))
+        """Start a repack if the node is full and rows were deleted."""
         is_running = self._repack_task is not None and not self._repack_task.done()
         if self._space.is_full and not is_running and self._is_repack_due():
             self._repack_task = self._tasks.start(self._repack_in_background(), "repack the store")

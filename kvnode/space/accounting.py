@@ -510,7 +510,7 @@ class Space:
         usage = self._store.usage()
         unflushed_bytes = measured.used_bytes - (measured.usage.used_bytes - measured.usage.inactive_bytes)
         used_bytes = usage.used_bytes + unflushed_bytes
-        # A file that grows has no free pages, or they are too scattered, or a backup still needs them.
+        # A file that grows has no free pages, or a backup still needs them.
         if usage.file_bytes > file_bytes + measured.capacity.reserve_bytes // 32:
             used_bytes = max(used_bytes, usage.file_bytes)
         if used_bytes + size_bytes > self._snapshot_bytes_max():
@@ -528,20 +528,6 @@ class Space:
     def wants_inactive_bytes(self) -> bool:
         """True if the inactive rows take space of the reserve."""
         return self.measured.usage.inactive_bytes > max(0, self.headroom_bytes)
-
-    @property
-    def wants_compaction(self) -> bool:
-        """True if writes or a snapshot do not fit, although the store's file has many free pages.
-
-        A large value needs consecutive pages, which scattered deletes do not leave.
-        """
-        usage = self.measured.usage
-        capacity = self.measured.capacity
-        return (
-            (self.measured.has_unusable_pages or self._driver.time() < self._stuck_until)
-            and not usage.has_old_reader
-            and usage.file_bytes > max(capacity.limit_bytes, usage.used_bytes + capacity.reserve_bytes)
-        )
 
     @property
     def is_short_for_snapshots(self) -> bool:

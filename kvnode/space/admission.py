@@ -62,9 +62,9 @@ def explain_full(me: NodeName, measured: SpaceMeasurements, layout: Layout, *, h
     if measured.has_unusable_pages and measured.used_bytes < capacity.limit_bytes:
         message += (
             f", but its file has grown to {mib(measured.usage.file_bytes)} "
-            "because its free pages cannot be reused"
+            "because a backup or a snapshot still needs its free pages"
         )
-        advice = f"end running backups, run kvctl node compact, or {advice}"
+        advice = f"end running backups, or {advice}"
     elif has_flush_failed:
         message += ", but its last flush did not fit"
     return f"{message}. {STILL_WORKS}. Delete keys, or {advice}"

@@ -7,6 +7,7 @@ from typing import Final
 
 from kvnode.shard.replica import Replica
 from kvnode.space.capacity import Layout, capacity_of
+from kvnode.storage import fragments
 from kvnode.storage.disk import Disk
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import Store, StoreUsage
@@ -17,30 +18,16 @@ FLUSH_SIZE_BYTES_MIN: Final = 16 * 1024
 
 
 class FileGrowth:
-    """Detects a store file that grows into the reserve although it has free pages.
-
-    LMDB cannot reuse pages that an old reader may need, and a large value needs adjacent pages.
-    """
+    """Detects a store file that grows into the reserve, because an old reader may need its free pages."""
 
     def __init__(self, usage: StoreUsage) -> None:
-        self._base = usage
+        self._base_bytes = usage.file_bytes
 
     def is_excessive(self, usage: StoreUsage, limit_bytes: int, reserve_bytes: int) -> bool:
         """Return True if the file has grown into the reserve since its free pages could last be reused."""
-        base = self._base
-        has_shrunk = (
-            usage.used_bytes <= base.used_bytes - reserve_bytes // 8 or usage.file_bytes < base.file_bytes
-        )
-        is_nearly_empty = usage.used_bytes < reserve_bytes // 8 and not usage.has_old_reader
-        # A snapshot grows the file by a second copy of its shard, whose pages become free afterwards.
-        has_copy = base.inactive_bytes + usage.inactive_bytes > 0 and not usage.has_old_reader
-        if has_shrunk or is_nearly_empty or has_copy or (base.has_old_reader and not usage.has_old_reader):
-            self._base = usage
-            return False
-        self._base = base._replace(
-            used_bytes=max(base.used_bytes, usage.used_bytes), has_old_reader=usage.has_old_reader
-        )
-        return usage.file_bytes > max(limit_bytes + reserve_bytes // 2, base.file_bytes + reserve_bytes // 8)
+        if not usage.has_old_reader or usage.file_bytes < self._base_bytes:
+            self._base_bytes = usage.file_bytes
+        return usage.file_bytes > max(limit_bytes + reserve_bytes // 2, self._base_bytes + reserve_bytes // 8)
 
 
 class SpaceMeasurements:
@@ -101,7 +88,8 @@ class SpaceMeasurements:
         """Estimate the size of the pages that the next flush copies."""
         rows = 0
         for table in self._tables.values():
-            rows += len(table)
+            # The fragments of a large value are in another leaf than its head.
+            rows += len(table) + min(len(table), table.size_bytes // fragments.SIZE_BYTES)
         return min(self.usage.used_bytes, self.usage.page_bytes * rows)
 
     def flush_size_bytes_max(self) -> int:

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from kvcommon import portable
+from kvnode.storage import fragments
 from kvnode.storage.long_keys import LINK_SIZE_BYTES, child_of, end_of
 from kvnode.types import Extent, Span, Tree
 
@@ -33,6 +34,8 @@ _HAS_OVERFLOW_PAGES: Final = 1
 _DEPTH_MAX: Final = 32
 _FANOUT_MIN: Final = 16
 """A missing branch page is assumed to have this many children, which is too few unless keys are long."""
+_FRAGMENTS_WORK_MAX: Final = 16 * 1024
+"""More than the work of reading the largest value."""
 _LAST_KEY: Final = b"\xff" * LINK_SIZE_BYTES
 _GOLDEN_RATIO: Final = 0.6180339887
 """Multiples of this fraction cover the file evenly, however many of them are taken."""
@@ -160,6 +163,7 @@ class Probe:
                 slot = _search(leaf, key, 0)
                 if slot < _count(leaf) and _key(leaf, slot) == key:
                     self._value(leaf, slot)
+                    self._fragments(leaf, slot)
                 else:
                     self._scan(b"", key, key, False)
         except IndexError:  # The page is corrupt, which the read will report.
@@ -215,6 +219,7 @@ class Probe:
                 for slot in reversed(slots) if reverse else slots:
                     if low <= slot < high:
                         self._value(leaf, slot)
+                        self._fragments(leaf, slot)
                         self._allow_spare_row()
                         if len(node) and _key_size(leaf, slot) == LINK_SIZE_BYTES:
                             self._child(node, _key(leaf, slot), first, limit, reverse)
@@ -292,11 +297,29 @@ class Probe:
         if self._keys_only:
             return
         at = _node(leaf, slot)
-        size_bytes = _u16(leaf, at) | _u16(leaf, at + 2) << 16
+        size_bytes = _value_size(leaf, slot)
         self.work += size_bytes >> 10
         if _u16(leaf, at + 4) & _HAS_OVERFLOW_PAGES:
             at += _NODE_HEADER_BYTES + _u16(leaf, at + 6)
             self._has(int.from_bytes(leaf[at : at + 6], "little"), _PAGE_HEADER_BYTES + size_bytes)
+
+    def _fragments(self, leaf: bytes, slot: int) -> None:
+        """Visit all fragments of a row that is a head. A read cannot stop between them."""
+        if self._keys_only or not fragments.is_head(_key(leaf, slot), _value_size(leaf, slot)):
+            return
+        first = fragments.node_of(_key(leaf, slot))
+        limit = end_of(first)
+        probe = Probe(self._cache, _FRAGMENTS_WORK_MAX)
+        probe._begin(_FRAGMENTS_WORK_MAX, _FRAGMENTS_WORK_MAX, False)
+        probe._rows_per_leaf = 1
+        for number in probe._leaves(self._root, self._depth, first, limit, False):
+            page = probe._page(number)
+            if page is not None:
+                for each in range(_search(page, first, 0), _search(page, limit, 0)):
+                    probe._value(page, each)
+        self.missing += probe.missing
+        self._missing_bytes += probe._missing_bytes
+        self.work += probe.work
 
     def _page(self, number: int) -> bytes | None:
         return self._cache.copy(number) if self._has(number, self._cache.page_bytes) else None
@@ -309,7 +332,11 @@ class Probe:
             return False
         if cache.has(number, size_bytes):
             return True
-        self.missing.append((number * cache.page_bytes, size_bytes))
+        offset = number * cache.page_bytes
+        if self.missing and self.missing[-1][0] + self.missing[-1][1] == offset:  # One read loads both.
+            self.missing[-1] = (self.missing[-1][0], self.missing[-1][1] + size_bytes)
+        else:
+            self.missing.append((offset, size_bytes))
         self._missing_bytes += size_bytes
         return False
 
@@ -328,6 +355,11 @@ def _node(page: bytes, slot: int) -> int:
 
 def _key_size(page: bytes, slot: int) -> int:
     return _u16(page, _node(page, slot) + 6)
+
+
+def _value_size(page: bytes, slot: int) -> int:
+    at = _node(page, slot)
+    return _u16(page, at) | _u16(page, at + 2) << 16
 
 
 def _key(page: bytes, slot: int) -> bytes:

@@ -1,8 +1,9 @@
 """The on-disk store: the ordered rows of all shards in LMDB, updated by atomic, synced transactions.
 
 Each LMDB key is two bytes that name a shard and one of its sides (see `sides`), followed by the row's key. A
-key that is too long for that takes several LMDB rows (see `long_keys`). Apart from the prefix of
-local rows, the store does not interpret keys or values.
+key that is too long for that takes several LMDB rows (see `long_keys`), and so does a value that is larger
+than a page (see `fragments`). Apart from the prefix of local rows, the store does not interpret keys or
+values.
 
 Invariants:
 - A commit is atomic, even across a power failure, and is durable when `commit` returns (see `write_back`).
@@ -23,7 +24,7 @@ import errno
 import os
 import sys
 from collections import Counter
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Generator, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from itertools import chain, islice
@@ -34,7 +35,7 @@ import lmdb
 
 from kvcommon import portable
 from kvnode.errors import RESTORE_ADVICE, Corrupt
-from kvnode.storage import checksums, sides
+from kvnode.storage import checksums, fragments, sides
 from kvnode.storage.digests import Changes, ScrubPass, Sums, digest_key, has_digest
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.io_budget import IoBudget
@@ -444,27 +445,46 @@ class LmdbStore:
             self._reader.record_corruption(key, sides.MARKER)
 
     def _change(self, cursor: Any, key: bytes, value: bytes | None) -> int:
-        """Write or delete an LMDB row. Return the number of rows that were deleted.
+        """Write or delete a value with its fragments. Return the number of LMDB rows that were deleted."""
+        new: list[Row] = []
+        if value is not None and len(value) >= fragments.SIZE_BYTES:
+            (_, value), *new = fragments.split(key, value)
+        old = self._replace(cursor, key, value)
+        deleted_rows = int(old is not None and value is None)
+        if old is not None and fragments.is_head(key, len(old)):
+            deleted_rows += self._delete_fragments(cursor, key, {row[0] for row in new})
+        for row in new:
+            self._replace(cursor, *row)
+        return deleted_rows
+
+    def _delete_fragments(self, cursor: Any, head: bytes, kept: Container[bytes]) -> int:
+        """Delete a head's fragments and return their number. The size in the head may be corrupt."""
+        keys = [key for key, _ in _intact_rows(cursor, fragments.node_of(head), checksums.is_key_intact)]
+        return sum(self._replace(cursor, key, None) is not None for key in keys if key not in kept)
+
+    def _replace(self, cursor: Any, key: bytes, value: bytes | None) -> bytes | None:
+        """Write or delete an LMDB row, and return what it stored before.
 
         The old row is verified, because it may be another one, whose corrupt key equals `key`.
         """
         if self._copy is not None:
             self._copy.on_change(key)
+        old: bytes | None
         if value is None:
             old = cursor.pop(key)
         else:
             row = self._stored(key, value)
             self._changes.add(*row)
             if cursor.put(*row, overwrite=False):
-                return 0
+                return None
             old = cursor.get(key)  # `Cursor.replace` would hold the GIL while it reads the disk.
             cursor.put(*row)
         if old is None:
-            return 0
+            return None
         self._changes.add(key, old, -1)
         if not checksums.is_key_intact(key, old):
             self._reader.record_corruption(sides.mark_after(cursor, key), sides.MARKER)
-        return int(value is None)
+        return old
 
     def _change_long(
         self, txn: lmdb.Transaction, cursor: Any, root: bytes, key: bytes, value: bytes | None
@@ -532,12 +552,31 @@ class LmdbStore:
         for key, stored in self._stored_rows(root, rows):
             if cursor.get(key) != stored:  # Rewriting intact rows would need free pages.
                 cursor.put(key, stored)
+        self._delete_incomplete_values(cursor, root)
         sums = Sums()
         for prefix in sides.prefixes_of(root):
             for key, stored in _intact_rows(cursor, prefix):
                 if key != digest_key(root):
                     sums.add(key, stored)
         self._change(cursor, digest_key(root), sums.digest(root))
+
+    def _delete_incomplete_values(self, cursor: Any, root: bytes) -> None:
+        """Delete the heads that have lost a fragment, and the fragments that have lost their head."""
+        rows = chain.from_iterable(_intact_rows(cursor, prefix) for prefix in sides.prefixes_of(root))
+        heads = []
+        doomed: dict[bytes, list[bytes]] = {}
+        for key, stored in rows:
+            if node := fragments.node_in(key):
+                doomed.setdefault(node, []).append(key)
+            elif fragments.is_head(key, len(stored)):
+                heads.append(key)
+        for head in heads:
+            if fragments.join(cursor, head, cursor.get(head), None) is None:
+                cursor.pop(head)
+            else:
+                del doomed[fragments.node_of(head)]
+        for key in chain.from_iterable(doomed.values()):
+            cursor.pop(key)
 
     def sweep(self, shard: Shard, size_bytes: int, pace: Pace) -> bool:
         root = sides.other_side(self._reader.root(shard))
@@ -586,7 +625,8 @@ class LmdbStore:
             if len(last) >= LINK_SIZE_BYTES:
                 links, last = path_of(root, key)
                 yield from (self._stored(link, b"") for link, _ in links)
-            yield self._stored(last, value)
+            for row in fragments.split(last, value):
+                yield self._stored(*row)
 
     def _uses_overflow_pages(self, stored: bytes) -> bool:
         return len(stored) > self._page_bytes // 2
@@ -851,10 +891,12 @@ def successor(prefix: bytes) -> bytes | None:
     return stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else None
 
 
-def _intact_rows(cursor: Any, prefix: bytes) -> Iterator[Row]:
+def _intact_rows(
+    cursor: Any, prefix: bytes, is_intact: Callable[[bytes, bytes], bool] = checksums.is_intact
+) -> Iterator[Row]:
     """Yield the intact LMDB rows whose keys start with `prefix`."""
     for key, stored in cursor.iternext() if seek(cursor, prefix, False) else ():
-        if key >= prefix and checksums.is_intact(key, stored):
+        if key >= prefix and is_intact(key, stored):
             if not key.startswith(prefix):
                 return
             yield key, stored

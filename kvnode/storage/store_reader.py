@@ -12,7 +12,7 @@ from typing import Any, Final
 import lmdb
 
 from kvnode.errors import Corrupt, CorruptRow
-from kvnode.storage import checksums
+from kvnode.storage import checksums, fragments
 from kvnode.storage.digests import DIGEST_KEY, Sums
 from kvnode.storage.disk import DiskFailed
 from kvnode.storage.long_keys import (
@@ -70,7 +70,9 @@ class StoreReader:
             else:
                 found, stored = _row_at(cursor)
                 if found == sought and checksums.is_intact(found, stored):
-                    return stored[: -checksums.SIZE_BYTES]
+                    if not fragments.is_head(found, len(stored)):
+                        return stored[: -checksums.SIZE_BYTES]
+                    return self.large_value(cursor, found, stored, key, None)
                 if found <= sought or not checksums.is_key_intact(found, stored):
                     self.on_corrupt_row(found, stored, sought, key if found == sought else None)
                 has_previous = cursor.prev()
@@ -82,6 +84,15 @@ class StoreReader:
             return None
         except lmdb.Error as error:
             raise self.read_error(error) from error
+
+    def large_value(
+        self, cursor: Any, head: bytes, stored: bytes, whole_key: bytes, sums: Sums | None
+    ) -> bytes | None:
+        """Return the value of an intact head. It is None only if it is corrupt, and such rows are skipped."""
+        value = fragments.join(cursor, head, stored, sums)
+        if value is None:
+            self.on_corrupt_row(head, stored, head, whole_key)
+        return value
 
     def scan(self, shard: Shard, start: bytes, end: bytes | None, reverse: bool = False) -> Iterator[Row]:
         """Iterate over a point-in-time view of [start, end) in byte order, or in reverse."""
@@ -387,8 +398,13 @@ class Rows:
                 if self._sums is not None and is_inside and key.startswith(self._node):
                     self._sums.add(key, stored)
                 if is_inside and len(key) < LINK_SIZE_BYTES and checksums.is_intact(key, stored):
-                    return self._path + key[len(self._node) :], stored[: -checksums.SIZE_BYTES]
-                if not checksums.is_key_intact(key, stored):
+                    whole_key = self._path + key[len(self._node) :]
+                    if not fragments.is_head(key, len(stored)):
+                        return whole_key, stored[: -checksums.SIZE_BYTES]
+                    value = self._reader.large_value(self._txn.cursor(), key, stored, whole_key, self._sums)
+                    if value is not None:
+                        return whole_key, value
+                elif not checksums.is_key_intact(key, stored):
                     self._reader.on_corrupt_row(key, stored, self._node)
                 elif not is_inside:
                     if is_below == self._reverse:

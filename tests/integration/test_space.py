@@ -171,7 +171,7 @@ def test_kill_during_a_compaction_loses_nothing() -> None:
 
 
 def test_large_values_fit_after_scattered_deletes() -> None:
-    """The free pages are not adjacent, so the node must compact its store."""
+    """The free pages are not adjacent, and the node does not compact its store by itself."""
     settings = {**SETTINGS, "storage.quota_bytes": 24 * MIB}
     with start_cluster(1, settings, shards=1) as cluster, harness.connect_sync(cluster) as kv:
         fill(cluster, kv, 15_000)

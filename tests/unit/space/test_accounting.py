@@ -99,14 +99,15 @@ def test_pop_of_an_existing_key_counts_as_a_delete(read: bytes, deleted: bytes, 
 
 @pytest.mark.parametrize(
     "relief",
-    [StoreUsage(1000, 400, 0, True), StoreUsage(500, 500, 0, True), StoreUsage(1000, 500, 0, False)],
-    ids=["deletes", "compaction", "the backup ends"],
+    [StoreUsage(500, 500, 0, True), StoreUsage(1000, 500, 0, False)],
+    ids=["compaction", "the backup ends"],
 )
 def test_excessive_file_growth_clears_when_free_pages_may_be_reused(relief: StoreUsage) -> None:
     """The bytes in use stay below the limit of 800, while the file grows into the reserve of 200."""
     growth = FileGrowth(StoreUsage(500, 500))
     assert not growth.is_excessive(StoreUsage(890, 500, 0, True), 800, 200)
     assert growth.is_excessive(StoreUsage(1000, 500, 0, True), 800, 200)
+    assert growth.is_excessive(StoreUsage(1000, 400, 0, True), 800, 200), "deletes free no pinned page"
     assert not growth.is_excessive(relief, 800, 200)
 
 
