@@ -197,6 +197,12 @@ class ShardQueue:
         self._work_queue.charge_locks(self.queue.take_work())
         self.wake()
 
+    def remove(self, waiter: Waiter) -> None:
+        """Remove a waiter. Those behind a woken write follow later, when that write has been proposed."""
+        self.queue.remove(waiter)
+        if waiter.me is None and waiter.is_next and len(self.queue):
+            self._defer_wake()
+
     def done(self) -> bool:
         """Return False, because the queue always wants to be notified. See `protocol.waiter.Waiter`."""
         return False

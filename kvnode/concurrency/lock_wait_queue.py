@@ -5,8 +5,7 @@ shard's replicated state. The queues are only in memory and need not survive a r
 
 Invariants:
 - A transaction waits indefinitely only for an older one (`protocol/two_phase_commit/locks.py`).
-- The request that has waited longest proceeds first. Shared locks may overtake a single write, but only until
-  that write has waited long enough to wound. From then on, it has the priority of a transaction.
+- The request that has waited longest proceeds first.
 - A strong read waits only for prepares at or below its read index, so later transactions cannot starve it. A
   read of several rows also waits for a later prepare if it saw a newer row, because the rows would otherwise
   be inconsistent. Every read waits for a deletion in steps, whose keys are inconsistent until it ends.
@@ -121,9 +120,9 @@ class LockWaitQueue:
     ) -> None:
         """Wait until no lock or claim conflicts with `wanted`.
 
-        `age` is the request's priority in the queue. `me` is the transaction that wants the locks, if any. It
-        stops waiting if it is resolved in this shard. After the wait it has a claim on the locks until
-        `LockClaims.release` is called.
+        `age` is the request's priority in the queue, and it may wound younger transactions. `me` is the
+        transaction that wants the locks, if any. It stops waiting if it is resolved in this shard. After the
+        wait it has a claim on the locks until `LockClaims.release` is called.
 
         Raises:
             DeadlineExpired: The deadline expired. The message names the lock holder.
@@ -166,13 +165,12 @@ class LockWaitQueue:
                     shard=replica.shard,
                 )
             _check_leader(replica)
-            is_overdue = now >= wound_at
-            if is_overdue:
-                for holder in wounded_by(me or age, shard_queue.conflicts(wanted, me)):
+            if now >= wound_at:
+                for holder in wounded_by(age, shard_queue.conflicts(wanted, me)):
                     self.push(replica.shard, holder)
-            until = deadline if is_overdue else min(wound_at, deadline)
+            until = wound_at if now < wound_at else deadline
             with self._admitted(shard_queue, context):
-                if await self._wait_in_queue(shard_queue, age, wanted, me, until, is_overdue):
+                if await self._wait_in_queue(shard_queue, age, wanted, me, min(until, deadline)):
                     break
             await self._until_room_to_join(shard_queue, context, me)
         context.timeline.enter(ADMISSION)
@@ -281,19 +279,12 @@ class LockWaitQueue:
         await self._until_room(context)
 
     async def _wait_in_queue(
-        self,
-        shard_queue: ShardQueue,
-        age: Txn,
-        wanted: Locks,
-        me: Txn | None,
-        until: Seconds,
-        is_overdue: bool,
+        self, shard_queue: ShardQueue, age: Txn, wanted: Locks, me: Txn | None, until: Seconds
     ) -> bool:
         """Wait in the queue for the locks. Return False if `until` passes or the leader changes first."""
         replica = shard_queue.replica
         future: asyncio.Future[None] = self._loop.create_future()
         waiter = Waiter(age, wanted, me, future)
-        waiter.has_priority |= is_overdue
         shard_queue.add(waiter)
         try:
             await wait_for_change(future, until, [replica.waiters], ShardWaiters.for_leader)
@@ -302,7 +293,7 @@ class LockWaitQueue:
                 self.claims.release(replica, me)
             raise
         finally:
-            shard_queue.queue.remove(waiter)
+            shard_queue.remove(waiter)
         return waiter.is_next
 
     async def _until_release(self, replica: Replica, context: RequestContext) -> None:

@@ -139,8 +139,8 @@ class StrongWrite(Operation[bytes]):
         if not self.services.work_queue.has_room:  # One release may wake all the writes of a keyspace.
             self.defer("StrongWrite", partial(self._on_turn, replica))
             return
-        # Do not plan again. A younger transaction that was woken together with this write has already claimed
-        # the keys, and a series of those would starve it.
+        # Do not plan again. A younger transaction may have claimed the keys since this write left the
+        # queue, and a series of those would starve it.
         self.services.local.check_hosted(replica)
         self.propose(replica, self.command())
 

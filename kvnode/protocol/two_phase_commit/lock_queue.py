@@ -2,7 +2,7 @@
 
 Invariants:
 
-- No waiter overtakes an older one that has priority and wants a conflicting lock.
+- No waiter overtakes an older one that wants a conflicting lock, unless both are single writes.
 - A woken waiter can proceed, so each release of a hot key wakes one transaction and not all of them.
 - Every remaining waiter waits for a lock holder, an older waiter, or a waiter that was just woken. Each of
   those eventually releases its locks.
@@ -23,18 +23,7 @@ from kvnode.types import Txn
 class Waiter:
     """A transaction or a single write that waits for locks."""
 
-    __slots__ = (
-        "age",
-        "ahead",
-        "blocker",
-        "has_priority",
-        "is_next",
-        "is_queued",
-        "me",
-        "number",
-        "token",
-        "wanted",
-    )
+    __slots__ = ("age", "ahead", "blocker", "is_next", "is_queued", "me", "number", "token", "wanted")
 
     def __init__(self, age: Txn, wanted: Locks, me: Txn | None, token: Token[None]) -> None:
         """Create a waiter.
@@ -45,14 +34,12 @@ class Waiter:
         self.wanted = wanted
         self.me = me
         self.token = token
-        self.has_priority = me is not None
-        """True if younger waiters must not overtake this one. A write gets this after a while."""
         self.is_next = False
         """True once the waiter has been chosen to proceed."""
         self.is_queued = False
         self.number = 0
         self.ahead: list[Waiter] = []
-        """The older waiters with priority that want conflicting locks. Some may have left the queue."""
+        """The older waiters that want conflicting locks. Some may have left the queue."""
         self.blocker: tuple[Txn, Locks] | None = None
         """A holder and its locks from the last failed check. No check is needed while it holds them."""
 
@@ -83,10 +70,11 @@ class LockQueue:
         waiter.number = self._number
         waiter.is_queued = True
         for other in self._wanted.conflicting(waiter.wanted, False):
+            if other.me is None and waiter.me is None:
+                continue
             if other.age <= waiter.age:
-                if other.has_priority:
-                    waiter.ahead.append(other)
-            elif waiter.has_priority:
+                waiter.ahead.append(other)
+            else:
                 other.ahead.append(waiter)
         self._wanted.add(waiter, waiter.wanted)
         insort(self._waiters, waiter, key=Waiter.order)
@@ -107,8 +95,9 @@ class LockQueue:
         return len([waiter for waiter in self._wanted.conflicting(wanted, False) if waiter.me is not None])
 
     def take_next(self, may_proceed: Callable[[Waiter], bool]) -> list[Waiter]:
-        """Remove and return the waiters that can proceed.
+        """Return the waiters that can proceed, and remove the transactions among them.
 
+        A single write gets no claim, so it keeps its place until the caller removes it.
         `may_proceed` is asked about each waiter that no older one is ahead of. It checks the held locks.
         """
         woken: list[Waiter] = []
@@ -118,13 +107,14 @@ class LockQueue:
             while ahead and not ahead[-1].is_queued:
                 ahead.pop()
                 steps += 1
-            if not ahead and may_proceed(waiter):
+            if not ahead and not waiter.is_next and may_proceed(waiter):
                 waiter.is_next = True
                 woken.append(waiter)
         if woken:
-            self._waiters = [waiter for waiter in self._waiters if not waiter.is_next]
             for waiter in woken:
-                self._forget(waiter)
+                if waiter.me is not None:
+                    self._forget(waiter)
+            self._waiters = [waiter for waiter in self._waiters if waiter.is_queued]
         if (work := steps // HOLDERS_PER_UNIT) >= WORK_COUNTED_MIN:
             self._work += work
         return woken

@@ -71,6 +71,26 @@ async def test_lock_waiters_fail_immediately_on_shutdown(harness: TwoPhaseHarnes
 
 
 @simulated
+async def test_shared_lock_does_not_overtake_a_write_that_has_just_been_woken(
+    harness: TwoPhaseHarness,
+) -> None:
+    locks = harness.local.locks
+    await harness.lock(OLD, get(b"k"))
+    writing = asyncio.ensure_future(until_free(harness, WRITE))
+    await yield_to_loop()
+    reader = Txn(locks.new_priority().start, YOUNG.id)
+    reading = asyncio.ensure_future(until_free(harness, Locks(reads=(b"k",)), me=reader))
+    await yield_to_loop()
+    shard_queue = locks.claims.queue_of(harness.replica)
+    shard_queue.on_release_proposed(OLD, None)
+    shard_queue.wake()
+    assert not locks.claims.has_claim(harness.replica, reader)
+    await writing
+    await reading
+    assert locks.claims.has_claim(harness.replica, reader)
+
+
+@simulated
 async def test_strong_write_waits_until_the_lock_is_released(harness: TwoPhaseHarness) -> None:
     """The write is not proposed while it waits, and proceeds as soon as the lock is free."""
     await harness.lock(OLD, get(harness.key(0)))

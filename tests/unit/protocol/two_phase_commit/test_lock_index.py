@@ -89,13 +89,18 @@ def test_queue_wakes_the_same_waiters_as_a_comparison_with_all_older_ones() -> N
             queue.remove(rng.choice(list(queue)))
         free = [waiter for waiter in queue if rng.random() < 0.5]
         older: dict[int, Locks] = {}
+        older_transactions: dict[int, Locks] = {}
         expected = []
         for waiter in queue:
-            if waiter in free and next(naive_conflicts(older, waiter.wanted, False), None) is None:
+            ahead = older_transactions if waiter.me is None else older
+            if waiter in free and next(naive_conflicts(ahead, waiter.wanted, False), None) is None:
                 expected.append(waiter)
+            older[waiter.number] = waiter.wanted
             if waiter.me is not None:
-                older[waiter.number] = waiter.wanted
+                older_transactions[waiter.number] = waiter.wanted
         assert queue.take_next(free.__contains__) == expected
+        for waiter in expected:
+            queue.remove(waiter)
 
 
 def test_work_of_a_check_is_far_below_the_number_of_pairs() -> None:

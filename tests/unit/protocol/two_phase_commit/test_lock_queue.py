@@ -41,9 +41,12 @@ def test_transactions_on_a_hot_key_wake_one_at_a_time_oldest_first() -> None:
 
 
 def test_simple_writes_wake_together_up_to_the_first_transaction() -> None:
-    """Simple writes take no locks, so only the transaction blocks the younger waiters."""
+    """Simple writes take no locks, so they keep their places until they are removed."""
     queue = queue_of((1, A, False), (2, A, False), (3, A, True), (4, A, False))
-    assert [woken(queue), woken(queue)] == [[1, 2, 3], [4]]
+    assert [woken(queue), woken(queue)] == [[1, 2], []]
+    for write in list(queue)[:2]:
+        queue.remove(write)
+    assert [woken(queue), woken(queue)] == [[3], [4]]
 
 
 def test_waiter_does_not_overtake_an_older_conflicting_waiter() -> None:
