@@ -7,7 +7,6 @@ from typing import Final
 
 from kvnode.shard.replica import Replica
 from kvnode.space.capacity import Layout, capacity_of
-from kvnode.storage import fragments
 from kvnode.storage.disk import Disk
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import Store, StoreUsage
@@ -88,9 +87,10 @@ class SpaceMeasurements:
         """Estimate the size of the pages that the next flush copies."""
         rows = 0
         for table in self._tables.values():
-            # The fragments of a large value are in another leaf than its head.
-            rows += len(table) + min(len(table), table.size_bytes // fragments.SIZE_BYTES)
-        return min(self.usage.used_bytes, self.usage.page_bytes * rows)
+            rows += len(table)
+        leaves_bytes = self.usage.page_bytes * rows
+        # A row may replace a large value, which has an overflow page, and fragments in a second leaf.
+        return min(self.usage.used_bytes, leaves_bytes + min(leaves_bytes, self.usage.overflow_bytes))
 
     def flush_size_bytes_max(self) -> int:
         """Return the size at which a flush should start, given the space that is left."""

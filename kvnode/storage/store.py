@@ -85,6 +85,8 @@ class StoreUsage(NamedTuple):
     """True if a backup or a snapshot prevents freed pages from being reused."""
     inactive_bytes: int = 0
     """The estimated part of `used_bytes` that inactive rows take, and that their deletion will free."""
+    overflow_bytes: int = 0
+    """The part of `used_bytes` that values take which are too large for a leaf page."""
 
 
 class _NoGain(Exception):
@@ -716,7 +718,8 @@ class LmdbStore:
         used = self._used_bytes_before
         used = used_bytes(env) if used is None else used
         inactive = min(used, sum(self._reader.inactive_bytes.copy().values()))
-        return StoreUsage(self.size_bytes, used, env.stat()["psize"], has_old_reader, inactive)
+        overflow = env.stat()["overflow_pages"] * self._page_bytes
+        return StoreUsage(self.size_bytes, used, self._page_bytes, has_old_reader, inactive, overflow)
 
     @property
     def may_be_sparse(self) -> bool:

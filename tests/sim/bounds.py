@@ -179,7 +179,7 @@ EXEMPT: dict[str, tuple[str, ...]] = {
         "HISTORY_CHANGE_OVERHEAD_BYTES",
     ),
     "It defines the revisions that a restore skips.": ("REVISIONS_PER_MS_MAX", "REVISIONS_EPOCH_MS"),
-    "It identifies a format.": ("FROZEN_LOGS_CHECKSUM", "WAL_FORMAT"),
+    "It identifies a format.": ("FROZEN_LOGS_CHECKSUM", "WAL_FORMAT", "STORE_FRAGMENT_SIZE_BYTES"),
     "It restricts the configuration, which the seed chooses.": ("SHARDS_MAX", "NODES_MAX", "NODE_NAME"),
     "It belongs to a part that is not simulated.": (
         "PEER_MESSAGE_SIZE_BYTES_MAX",
