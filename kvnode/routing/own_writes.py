@@ -151,10 +151,10 @@ def not_applied(replica: Replica, awaited: AwaitedWrite) -> Unavailable:
     write = awaited.write
     assert write is not None
     node = write.node[: limits.MEMBER_NAME_SIZE_MAX]
-    # A token's filter may also match a key that the session has not written, and nobody should replace that.
+    # A token's filter may also match a key that the session has not written. The client must keep that key.
     is_exact = bool(awaited.key) and not write.keys
     state = "has not reached the log"
-    advice = f"try again when {node} is back, or "
+    advice = f"try again when {node} is reachable and the store has room, or "
     advice += (
         "replace the key with an unconditional put or delete" if is_exact else "use a new client and session"
     )

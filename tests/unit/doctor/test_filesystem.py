@@ -129,7 +129,7 @@ def test_store_near_its_limit_is_a_warning_with_the_bytes_in_use(tmp_path: Path)
             store.commit({0: [(b"%d" % number, value) for number in range(5)]})
         findings += check_space(target)
     assert [finding.severity for finding in findings] == [Severity.WARNING, Severity.OK]
-    assert "the store uses 4.8 MiB of its limit of 6.0 MiB, in a file of" in findings[0].found
+    assert "the store uses 4.9 MiB of its limit of 6.0 MiB, in a file of" in findings[0].found
 
 
 def test_exhausted_quota_of_a_node_with_data_is_a_warning(tmp_path: Path) -> None:

@@ -232,7 +232,7 @@ async def test_eventual_write_blocked_by_a_transaction_is_pending(
 
 @simulated
 async def test_blocked_eventual_write_is_visible_as_tentative(harness: TwoPhaseHarness) -> None:
-    """Session and eventual reads see the write, and their tokens cover its log index."""
+    """Session and eventual reads see the write, and their tokens name it until it is applied."""
     key = harness.key(0)
     await write(harness, key, b"old")
     await harness.lock(ONE, get(key))
@@ -244,7 +244,7 @@ async def test_blocked_eventual_write_is_visible_as_tentative(harness: TwoPhaseH
         assert (found.value, found.tentative) == (b"waiting", True)
         seen = session.position(session.decode(found.served.session), 0)
         assert seen is not None
-        assert (seen.revision >= harness.replica.applied, list(seen.origins)) == (True, [])
+        assert [origin.sequence for origin in seen.origins] == [1]
         page = await scan(harness, consistency, **fields)
         assert [(item.value, item.tentative) for item in page.items] == [(b"waiting", True)]
     strong = await read(harness, key)

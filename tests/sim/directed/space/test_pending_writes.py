@@ -51,12 +51,13 @@ def assert_reserve_is_left(cluster: SimulatedCluster) -> None:
 
 
 async def drain(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str], prefix: str = "") -> None:
-    """Delete each key once a strong read shows it, then wait until no node is full or has pending writes."""
+    """Delete each key once it is in the log, then wait until no node is full or has pending writes."""
     waiting = list(keys)
     async with asyncio.timeout(120):
         while waiting:
-            listed = kv.range(prefix=f"{prefix}pending/", keys_only=True)
-            for key in [item.key.decode() async for item in listed]:
+            # A strong range would wait for the client's writes, which need the space of these keys.
+            listed = kv.range(prefix=f"{prefix}pending/", keys_only=True, max_staleness=0.1)
+            for key in [item.key.decode() async for item in listed if not item.tentative]:
                 await kv.delete(key)
                 waiting.remove(key)
             await asyncio.sleep(0.5)
