@@ -22,6 +22,7 @@ class _Forwarded(NamedTuple):
     request: Any
     timeout: float
     deadline: float
+    busy_s: float
     check: Callable[[Any], None]
 
 
@@ -50,8 +51,9 @@ class CheckedReceiver:
                 forwarded = parse_kv_request(call.method, call.request)
                 timeout = call.timeout_us / 1e6
                 deadline = self._sim.world.loop.time() + timeout
+                busy_s = self._sim.processor.busy_s
                 check = self._sim.watch_request(forwarded)
-                self._calls[call.id] = _Forwarded(forwarded, timeout, deadline, check)
+                self._calls[call.id] = _Forwarded(forwarded, timeout, deadline, busy_s, check)
         self._receiver.on_request(request)
 
     def drain(self) -> None:
@@ -77,5 +79,6 @@ class CheckedReceiver:
         if call is None or sim.life != self._life or not sim.up:
             return None
         now = sim.world.loop.time()
-        sim.world.checker.bounds.check_response_time(sim, now, call.deadline, call.timeout, call.request)
+        deadline = call.deadline + sim.processor.busy_s - call.busy_s  # A busy node's timers fire late.
+        sim.world.checker.bounds.check_response_time(sim, now, deadline, call.timeout, call.request)
         return call
