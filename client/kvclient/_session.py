@@ -213,7 +213,9 @@ class _ShardSeen:
 
 
 def _targets_of(request: Any) -> tuple[list[bytes], list[Any]]:
-    """Return the keys that a transaction, a range or a watch names, and the messages with its ranges."""
+    """Return the keys that a request of `fill_shards` names, and the messages with its ranges."""
+    if isinstance(request, kv_pb2.DeletePrefixRequest):
+        return [], [kv_pb2.RangeRequest(prefix=request.prefix)]
     if not isinstance(request, kv_pb2.TxnRequest):
         key: bytes = getattr(request, "key", b"")
         return ([key], []) if key else ([], [request])
@@ -325,7 +327,7 @@ class ClientSeen:
         It names the client's pending writes of the request's keys and ranges. A write also gets a position
         for each other shard in which the client has seen a pending write.
         """
-        keys, ranges = ([], []) if isinstance(request, kv_pb2.DeletePrefixRequest) else _targets_of(request)
+        keys, ranges = _targets_of(request)
         del request.seen[:]
         room = NAMED_IN_RANGES_MAX
         with self._mutex:

@@ -4,17 +4,21 @@ One rule holds for reads, writes, transactions and the start of a watch: the req
 are applied, and fails with a definite error at its deadline (invariant 11). A read would otherwise return
 an older value than its client has written. An increment or a change of the TTL would discard the value that
 it should build on, because a strong write supersedes the eventual puts that reach the log after it.
+
+An unconditional delete does not depend on those writes, but its result says whether the key existed. It
+waits for a moment only, because it is also the way to get rid of a write that a failed node holds.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from typing import Final
 
 from kvcommon.key_text import quote_key
 from kvnode import limits, rules
 from kvnode.codec.messages import AwaitedWrite, RangeRequest, SessionPosition
-from kvnode.errors import Unavailable
+from kvnode.errors import KvnodeError, Unavailable, WouldBlock
 from kvnode.observability.stages import ADMISSION
 from kvnode.protocol.eventual.seen import origin_of
 from kvnode.protocol.two_phase_commit.locks import Interval
@@ -23,7 +27,10 @@ from kvnode.routing.operation import Operation, Services
 from kvnode.routing.planner import Forward, Serve, WaitForLeader
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.replica import Replica
-from kvnode.types import EVENTUAL, NodeName, Shard
+from kvnode.types import EVENTUAL, NodeName, Seconds, Shard
+
+DELETE_WAIT_MAX: Final[Seconds] = 0.3
+"""The time after which a delete replaces its client's pending write, which then never becomes visible."""
 
 
 def own_writes(
@@ -144,6 +151,25 @@ class AwaitOwnWrites(Operation[None]):
     def _on_answer(self, count: int, _: bytes) -> None:
         del self._writes[:count]
         self.advance()
+
+
+class AwaitBeforeDelete(AwaitOwnWrites):
+    """Waits for at most `DELETE_WAIT_MAX` and half of the request's time, and succeeds in any case."""
+
+    def __init__(
+        self, services: Services, context: RequestContext, shard: Shard, awaited: list[AwaitedWrite]
+    ) -> None:
+        now = services.driver.time()
+        until = now + min(DELETE_WAIT_MAX, (context.deadline - now) / 2)
+        super().__init__(services, context.with_deadline(until), shard, awaited)
+
+    def fail(self, error: KvnodeError) -> None:
+        """Let the delete proceed, unless it must leave its batch in order to wait."""
+        if isinstance(error, WouldBlock):
+            super().fail(error)
+        else:
+            self.context.timeline.enter(ADMISSION)
+            self.finish(None)
 
 
 def not_applied(replica: Replica, awaited: AwaitedWrite) -> Unavailable:

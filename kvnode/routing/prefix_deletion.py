@@ -11,14 +11,16 @@ from kvnode import limits, rules
 from kvnode.codec.messages import Command, DeletePrefixCommand, DeletePrefixRequest, DeletePrefixResponse
 from kvnode.codec.protobuf import Message
 from kvnode.errors import InvalidRequest, KvnodeError, OutcomeUnknown
-from kvnode.protocol.two_phase_commit.locks import Locks
+from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing import session
 from kvnode.routing.operation import Operation, Services
+from kvnode.routing.own_writes import own_writes
 from kvnode.routing.writes import StrongWrite, only_result, reused_request_id
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.apply_result import ApplyResult
 from kvnode.shard.prefix_deletion import PrefixPage
 from kvnode.shard.replica import Replica
+from kvnode.storage.store import successor
 from kvnode.types import STRONG
 
 
@@ -42,12 +44,11 @@ class DeletePrefixPage(StrongWrite):
             limit=services.proposer.deletes_per_entry_max(limits.DELETE_PREFIX_KEYS_MAX),
         )
         if not self._command.start:
-            self.after = session.pending_seen(
-                request.session,
-                session.position_in(request.seen, shard),
-                shard,
-                services.shard_map.generation,
-            )
+            seen = session.position_in(request.seen, shard)
+            self.after = session.pending_seen(request.session, seen, shard, services.shard_map.generation)
+            deleted = Interval(request.prefix, successor(request.prefix))
+            self.awaited = own_writes(services, shard, request.session, seen, {}, [deleted])
+            self.deletes_awaited = True
 
     def locks_in(self, replica: Replica) -> Locks:
         """Return the locks on the page as it is now. The state machine checks them again."""

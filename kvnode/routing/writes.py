@@ -33,7 +33,7 @@ from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
 from kvnode.routing.operation import Operation, Services
-from kvnode.routing.own_writes import AwaitOwnWrites, own_writes
+from kvnode.routing.own_writes import AwaitBeforeDelete, AwaitOwnWrites, own_writes
 from kvnode.routing.planner import Forward, Serve, WaitForLeader, WaitForLock
 from kvnode.routing.responses import add_text
 from kvnode.runtime.request_context import RequestContext
@@ -77,6 +77,8 @@ class StrongWrite(Operation[bytes]):
         """The eventual writes that the client has seen, which an unconditional write replaces."""
         self.awaited: list[AwaitedWrite] | None = None
         """The client's eventual writes that must be in the log first."""
+        self.deletes_awaited = False
+        """True if the write is an unconditional delete, which waits for those only for a moment."""
 
     def set_seen(self, key: bytes, token: bytes, seen: SessionPosition | None, *, is_blind: bool) -> None:
         """Use the fields `session` and `seen` of a request for one key."""
@@ -84,7 +86,7 @@ class StrongWrite(Operation[bytes]):
             generation = self.services.shard_map.generation
             if is_blind:
                 self.after = session.pending_seen(token, seen, self._shard, generation)
-            else:
+            if not is_blind or self.deletes_awaited:
                 self.awaited = own_writes(self.services, self._shard, token, seen, {key: None})
 
     def locks_in(self, replica: Replica) -> Locks:
@@ -108,7 +110,8 @@ class StrongWrite(Operation[bytes]):
             return
         plan = self.services.planner.plan_write(self._shard, self.locks_in)
         if self.awaited and isinstance(plan, (Serve, WaitForLock)):
-            self.run(AwaitOwnWrites(self.services, self.context, self._shard, self.awaited), self._on_arrived)
+            kind = AwaitBeforeDelete if self.deletes_awaited else AwaitOwnWrites
+            self.run(kind(self.services, self.context, self._shard, self.awaited), self._on_arrived)
         elif isinstance(plan, Serve):
             self.propose(plan.replica, self.command())
         elif isinstance(plan, Forward):
@@ -211,8 +214,8 @@ class Delete(StrongWrite):
             services, context, "Delete", request, services.shard_map.shard_of(request.key), request.request
         )
         self._delete = request
-        is_blind = request.if_revision is None and not request.previous
-        self.set_seen(request.key, request.session, request.seen, is_blind=is_blind)
+        self.deletes_awaited = request.if_revision is None and not request.previous
+        self.set_seen(request.key, request.session, request.seen, is_blind=self.deletes_awaited)
 
     def locks_in(self, replica: Replica) -> Locks:
         """Return the lock on the key."""

@@ -7,7 +7,6 @@ the leader of the anchor shard. A read-only transaction is first tried without l
 from __future__ import annotations
 
 from kvnode.codec.messages import (
-    AwaitedWrite,
     Command,
     TransactCommand,
     TransactionPart,
@@ -19,7 +18,7 @@ from kvnode.errors import InvalidRequest, KvnodeError
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing import session
 from kvnode.routing.operation import Operation, Services
-from kvnode.routing.own_writes import AwaitOwnWrites, own_writes
+from kvnode.routing.own_writes import AwaitBeforeDelete, AwaitOwnWrites, own_writes
 from kvnode.routing.planner import Forward, Read, Serve, WaitForLeader
 from kvnode.routing.reads import ShardRead
 from kvnode.routing.responses import add_text
@@ -54,7 +53,7 @@ class Transaction(Operation[bytes]):
         self.is_repeatable = self._parts.reads_only or request.request is not None
         # If a read of several shards was forwarded, the entry node has already tried it without locks.
         self._is_lock_free = self._parts.reads_only and (len(self._parts.parts) == 1 or not context.hops)
-        self._own_writes: list[tuple[Shard, list[AwaitedWrite]]] = []
+        self._own_writes: list[AwaitOwnWrites] = []
         if request.seen or len(request.session):
             self._use_seen()
 
@@ -69,7 +68,11 @@ class Transaction(Operation[bytes]):
                 continue
             keys = dependent_keys(part)
             if awaited := own_writes(self.services, shard, token, seen, keys, locks_of(part).ranges):
-                self._own_writes.append((shard, awaited))
+                self._own_writes.append(AwaitOwnWrites(self.services, self.context, shard, awaited))
+            operations = part.then + part.otherwise
+            deleted = dict.fromkeys([each.delete.key for each in operations if each.delete is not None])
+            if awaited := own_writes(self.services, shard, token, seen, deleted):
+                self._own_writes.append(AwaitBeforeDelete(self.services, self.context, shard, awaited))
 
     def advance(self) -> None:
         """Run the transaction in the cheapest way that has not failed yet."""
@@ -79,8 +82,7 @@ class Transaction(Operation[bytes]):
         parts = self._parts
         anchor = parts.anchor
         if self._own_writes:
-            shard, awaited = self._own_writes[-1]
-            self.run(AwaitOwnWrites(services, context, shard, awaited), self._on_arrived)
+            self.run(self._own_writes[-1], self._on_arrived)
         elif len(parts.parts) == 1 and not parts.reads_only:
             self.run(_Transact(services, context, request, anchor, parts.parts[anchor]), self._on_response)
         elif len(parts.parts) == 1 and self._is_lock_free:

@@ -88,6 +88,7 @@ def check_delete_prefix(request: DeletePrefixRequest) -> None:
     if request.prefix and request.all_keys:
         raise InvalidRequest("prefix", "must be empty with all_keys")
     check_session(request.session)
+    check_awaited(request.seen)
     check_request_id(request.request)
     if request.request is not None and not request.paged:
         raise InvalidRequest("request", "only a paged deletion can have a request id")

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from kvclient import AsyncClient, Get, Put, Range, Unavailable, Value
+from kvclient import AsyncClient, Delete, Get, Put, Range, Unavailable, Value
 from kvclient._session import _PRUNED_FROM, NAMED_IN_RANGES_MAX
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.kvclient.test_independence import key_in, locked, repeating
@@ -176,6 +176,48 @@ async def test_range_waits_for_more_writes_than_its_request_names(
         await kv.count(prefix="a/")
     _, count = await asyncio.gather(bring_back(cluster, origin, 1.0), kv.count(prefix="a/"))
     assert count == len(keys)
+
+
+async def _txn_delete(kv: AsyncClient, key: str) -> Any:
+    return (await kv.txn().then(Delete(key), Put("other", "v")).commit()).results[0]
+
+
+DELETES: dict[str, Callable[[AsyncClient, str], Awaitable[Any]]] = {
+    "delete": lambda kv, key: kv.delete(key, consistency="strong"),
+    "delete in a transaction": _txn_delete,
+    "delete_prefix": lambda kv, key: kv.delete_prefix(key),
+}
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("in_session", [False, True])
+@pytest.mark.parametrize("delete", DELETES)
+@on_simulated_cluster()
+async def test_strong_delete_finds_the_clients_eventual_write(
+    cluster: SimulatedCluster, kv: AsyncClient, delete: str, in_session: bool
+) -> None:
+    async with await cluster.client() as other:
+        for number, node in enumerate(["n1", "n2", "n3"] * 5):
+            writer: Any = other.session() if in_session else kv
+            await put_at(node, cluster, writer, f"key{number}/")
+            deleter: Any = kv.session(writer.token_text) if in_session else kv
+            assert await DELETES[delete](deleter, f"key{number}/")
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("delete", DELETES)
+@on_simulated_cluster(shards=1)
+async def test_strong_delete_replaces_a_stranded_write(
+    cluster: SimulatedCluster, kv: AsyncClient, delete: str
+) -> None:
+    origin = await strand(cluster, kv, "key/")
+    await asyncio.sleep(OUTAGE_S)
+    started = cluster.loop.time()
+    await DELETES[delete](kv, "key/")
+    assert cluster.loop.time() - started < PROMPT_S
+    await bring_back(cluster, origin)
+    await asyncio.sleep(OUTAGE_S)
+    assert await kv.get("key/") is None
 
 
 @asynccontextmanager
