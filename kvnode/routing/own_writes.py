@@ -161,7 +161,15 @@ class AwaitBeforeDelete(AwaitOwnWrites):
     ) -> None:
         now = services.driver.time()
         until = now + min(DELETE_WAIT_MAX, (context.deadline - now) / 2)
-        super().__init__(services, context.with_deadline(until), shard, awaited)
+        local = services.local
+        # The write of a failed node will not arrive, and a prefix deletion would wait for it in each shard.
+        expected = [
+            each
+            for each in awaited
+            if each.write is not None
+            and (each.write.node == local.me or local.is_responsive(each.write.node))
+        ]
+        super().__init__(services, context.with_deadline(until), shard, expected)
 
     def fail(self, error: KvnodeError) -> None:
         """Let the delete proceed, unless it must leave its batch in order to wait."""

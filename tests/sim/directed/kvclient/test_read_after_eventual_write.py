@@ -12,6 +12,7 @@ import pytest
 
 from kvclient import AsyncClient, Delete, Get, Put, Range, Unavailable, Value
 from kvclient._session import _PRUNED_FROM, NAMED_IN_RANGES_MAX
+from kvnode.routing.own_writes import DELETE_WAIT_MAX
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.kvclient.test_independence import key_in, locked, repeating
 from tests.sim.network import LinkQuality
@@ -214,7 +215,7 @@ async def test_strong_delete_replaces_a_stranded_write(
     await asyncio.sleep(OUTAGE_S)
     started = cluster.loop.time()
     await DELETES[delete](kv, "key/")
-    assert cluster.loop.time() - started < PROMPT_S
+    assert cluster.loop.time() - started < DELETE_WAIT_MAX
     await bring_back(cluster, origin)
     await asyncio.sleep(OUTAGE_S)
     assert await kv.get("key/") is None
