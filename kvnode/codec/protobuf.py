@@ -117,8 +117,12 @@ def varint(out: BytesWriter, value: int) -> None:
 
 def write_uint64(out: BytesWriter, field: int, value: int) -> None:
     """Write a uint64 field."""
-    varint(out, field << 3)
-    varint(out, value)
+    if field < 16 and value < 128:
+        out.append(field << 3)
+        out.append(value)
+    else:
+        varint(out, field << 3)
+        varint(out, value)
 
 
 def write_uint32(out: BytesWriter, field: int, value: int) -> None:
@@ -154,8 +158,12 @@ def write_fixed64(out: BytesWriter, field: int, value: int) -> None:
 
 def write_blob(out: BytesWriter, field: int, value: bytes) -> None:
     """Write a bytes field, or a message field whose message is already encoded."""
-    varint(out, field << 3 | SIZED)
-    varint(out, len(value))
+    if field < 16 and len(value) < 128:
+        out.append(field << 3 | SIZED)
+        out.append(len(value))
+    else:
+        varint(out, field << 3 | SIZED)
+        varint(out, len(value))
     out.write(value)
 
 
@@ -227,13 +235,18 @@ class Reader:
 
     def tag(self) -> int:
         """Read the tag of the next field."""
-        self._count_field()
+        self._fields_left -= 1
+        if self._fields_left < 0:
+            raise TooManyParts
         return self.uint64()
 
     def uint64(self) -> int:
         """Read a uint64 value in its shortest form."""
         data = self._data
         at = self.at
+        if at < len(data) and (value := data[at]) < 128:  # Most tags, sizes and numbers have one byte.
+            self.at = at + 1
+            return value
         value = 0
         shift = 0
         while at < len(data) and shift < 64:
@@ -241,7 +254,7 @@ class Reader:
             at += 1
             value |= (byte & 127) << shift
             if byte < 128:
-                if (shift and not byte) or (shift == 63 and byte > 1):
+                if not byte or (shift == 63 and byte > 1):
                     break
                 self.at = at
                 return value
@@ -288,10 +301,12 @@ class Reader:
 
     def blob(self) -> bytes:
         """Read a bytes value."""
-        end = self._end()
-        value = self._data[self.at : end]
-        self.at = end
-        return value
+        size = self.uint64()
+        start = self.at
+        self.at = start + size
+        if self.at > len(self._data):
+            raise UnusualEncoding
+        return self._data[start : self.at]
 
     def text(self) -> str:
         """Read a string value."""
