@@ -111,6 +111,10 @@ When a read does not fit, all unfinished reads fail with OVERLOADED, and the cli
 """
 BATCH_RANGES_MAX: Final = 16
 """The ranges of one batch that run at a time. This bounds the batch's share of one event loop iteration."""
+SMALL_REQUEST_FIELDS_MAX: Final = 32
+"""A batch or a transaction with more top-level fields is large. Each operation or comparison is one field."""
+BATCH_SHARED_WRITES_SIZE_BYTES: Final = 256 * 1024
+"""The size of keys and values after which a batch's further writes to a shard take another log entry."""
 BATCH_SHARED_GETS_SIZE_BYTES: Final = 64 * 1024
 """The size of results after which a shard's remaining gets are read and counted one by one."""
 BATCH_FORWARDED_GETS_MAX: Final = 128

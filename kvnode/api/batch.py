@@ -1,8 +1,9 @@
 """The operation for `KV.Batch`, which runs independent operations concurrently.
 
 All writes start in the same loop iteration. Those for one shard therefore share a WAL write and an append,
-and those for one peer are forwarded in one message. The local gets of one shard share one operation and one
-timeline (`SharedGets`).
+and those for one peer are forwarded in one message. The plain puts of one shard share one operation, one
+timeline and one log entry (`SharedWrites`), and so do its plain deletes. Its local gets share one operation
+and one timeline (`SharedGets`).
 
 A small request can ask for far more data than fits into a response. Ranges and forwarded gets therefore run
 only in limited numbers at a time, and all reads stop when the response is full.
@@ -17,17 +18,26 @@ from librt.strings import BytesWriter
 
 from kvnode import limits
 from kvnode.api.methods import KvRequest, may_write
-from kvnode.api.validation import kv
+from kvnode.api.validation import kv, lease
 from kvnode.api.validation.txn import request_of
 from kvnode.codec import protobuf
-from kvnode.codec.messages import BatchRequest, BatchResponse, BatchResult, GetRequest
+from kvnode.codec.messages import (
+    BatchOperation,
+    BatchRequest,
+    BatchResponse,
+    BatchResult,
+    DeleteRequest,
+    GetRequest,
+    PutRequest,
+)
 from kvnode.errors import InvalidRequest, KvnodeError, Overloaded
 from kvnode.grpc_status import to_operation_error
 from kvnode.observability.rpc import RpcInstrumentation
-from kvnode.observability.stages import BATCH_OPS, REPLY, Timeline
+from kvnode.observability.stages import BATCH_OPS, REPLY, UNTIMED, Timeline
 from kvnode.routing import session
 from kvnode.routing.operation import Operation, Services, cancellation_error
 from kvnode.routing.reads import Get, SharedGets, awaited_by_get
+from kvnode.routing.shared_writes import Outcome, SharedWrites, is_shareable
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.response_memory import no_room
 from kvnode.runtime.tasks import Step
@@ -90,12 +100,13 @@ class Batch(Operation[bytes]):
         # In a sampled batch, each get has a span. In a cold store, a cached key must not wait for the others.
         may_share = timeline.sampled_span is None and not services.prefetcher.is_cold
         groups: dict[tuple[Shard, int], _Group] = {}
+        writes: list[int] = []
         for number, operation in enumerate(self._operations):
             get = operation.get
             if operation.range is not None:
                 self._ranges.queue.append(number)
             elif get is None:
-                self.start_item(number, None)
+                writes.append(number)
             else:
                 shard = services.shard_map.shard_of(get.key or get.key_text.encode())
                 if (
@@ -108,10 +119,70 @@ class Batch(Operation[bytes]):
                     self._add_to_group(groups, shard, number, get)
                 else:
                     self.start_item(number, None)
+        self._start_writes(writes, may_share)
         for group in groups.values():
             self._start_group(group)
         self._start_queued(None)
         self._count_down()
+
+    def _start_writes(self, numbers: list[int], may_share: bool) -> None:
+        """Start the operations at these positions. Those that write the same key start alone and in order."""
+        is_repeated: dict[bytes, bool] = {}
+        for number in numbers:
+            key = _written_key(self._operations[number])
+            is_repeated[key] = key in is_repeated
+        groups: dict[tuple[Shard, str, bytes, int], _WriteGroup] = {}
+        for number in numbers:
+            operation = self._operations[number]
+            key = _written_key(operation)
+            request = operation.put or operation.delete
+            shard = self.services.shard_map.shard_of(key)
+            is_alone = not may_share or is_repeated[key] or bool(operation.traceparent)
+            if request is None or is_alone or not self._may_share_entry(shard, request):
+                self.start_item(number, None)
+                continue
+            kind = "delete" if operation.put is None else "put"
+            client = request.request
+            name = (shard, kind, b"", 0) if client is None else (shard, kind, client.session, client.owner)
+            group = groups.get(name)
+            if group is None:
+                group = _WriteGroup(self, number, kind, shard)
+                groups[name] = group
+            group.add(number, request)
+            if group.is_full:
+                del groups[name]
+                self._start_write_group(group)
+        for group in groups.values():
+            self._start_write_group(group)
+
+    def _may_share_entry(self, shard: Shard, request: PutRequest | DeleteRequest) -> bool:
+        """Validate a write, and return True if `SharedWrites` can apply it. An invalid one fails later."""
+        if request.consistency == EVENTUAL or session.work_of(request.session):
+            return False
+        try:
+            if isinstance(request, PutRequest):
+                kv.check_put(request)
+                lease.check_put(request, self.services.shard_map)
+            else:
+                kv.check_delete(request)
+            self.services.proposer.check_generation(request.session)
+        except KvnodeError:
+            return False
+        return is_shareable(self.services, shard, request)
+
+    def _start_write_group(self, group: _WriteGroup) -> None:
+        if len(group.numbers) == 1:
+            self.start_item(group.number, None)
+        elif not self.done():
+            group.timeline = self.instrumentation.start_batch_item(
+                group.kind, STRONG, self.context.timeline, "", group.number
+            )
+            group.timeline.count = len(group.numbers)
+            self._running[group.number] = group
+            context = self.context.with_timeline(group.timeline)
+            shared = SharedWrites(self.services, context, group.shard, group.requests)
+            group.operation = shared
+            shared.start(group)
 
     def _is_shareable(self, shard: Shard, get: GetRequest) -> bool:
         """Validate a get, and return True if `SharedGets` can serve it. An invalid one fails later."""
@@ -157,8 +228,14 @@ class Batch(Operation[bytes]):
             for _count in range(min(len(window.queue), window.size - window.running)):
                 self.start_item(window.queue.popleft(), window)
 
-    def start_item(self, number: int, window: _Window | None, shared: SharedGets | None = None) -> None:
-        """Start one operation. `shared` is the operation that a get has been part of, if any."""
+    def start_item(
+        self,
+        number: int,
+        window: _Window | None,
+        group: _Running | None = None,
+        failure: KvnodeError | None = None,
+    ) -> None:
+        """Start one operation. It may have been part of `group`, where its attempt ended with `failure`."""
         if self.done():
             return
         operation = self._operations[number]
@@ -176,8 +253,8 @@ class Batch(Operation[bytes]):
         timeline = self.instrumentation.start_batch_item(
             kind, request.consistency or STRONG, self.context.timeline, operation.traceparent, number
         )
-        if shared is not None:
-            timeline.continue_from(shared.context.timeline)
+        if group is not None:
+            timeline.continue_from(group.timeline)
         item = _Item(self, number, kind, timeline, window)
         self._running[number] = item
         if window is not None:
@@ -188,12 +265,16 @@ class Batch(Operation[bytes]):
         try:
             started = self._operation_for(request, self.context.with_timeline(timeline))
         except KvnodeError as error:
-            item.set_exception(error)
+            item.set_exception(failure or error)
             return
-        if shared is not None and isinstance(started, Get):
+        shared = None if group is None else group.operation
+        if isinstance(shared, SharedGets) and isinstance(started, Get):
             shared.share_read_index(started)
         item.operation = started
-        started.start(item)
+        if failure is None:
+            started.start(item)
+        else:
+            started.start_after(failure, item)
 
     def count_read(self, size_bytes: int) -> bool:
         """Count the result of a read. If it does not fit, fail all unfinished reads and return False.
@@ -328,14 +409,12 @@ class _Group(_Running):
                 return
             self.timeline.count = len(results)
             self.batch.instrumentation.finish(self.timeline, None)
-        shared = self.operation
-        assert isinstance(shared, SharedGets)
         # The first get takes the group's place among the running items, whether it is stored or started.
         for at, number in enumerate(self.numbers):
             if at < len(results):
                 self.batch.store(number, results[at])
             else:
-                self.batch.start_item(number, None, shared)
+                self.batch.start_item(number, None, self)
 
     def set_exception(self, error: KvnodeError, /) -> None:
         """Store the error for each get."""
@@ -343,6 +422,55 @@ class _Group(_Running):
         result = encode_error(error)
         for number in self.numbers:
             self.batch.store(number, result)
+
+
+class _WriteGroup(_Running):
+    """The `Waiter` for the `SharedWrites` of one shard. It runs under the position of its first write."""
+
+    def __init__(self, batch: Batch, number: int, kind: str, shard: Shard) -> None:
+        super().__init__(batch, number, kind, UNTIMED, None)
+        self.shard = shard
+        self.numbers: list[int] = []
+        self.requests: list[PutRequest | DeleteRequest] = []
+        self._count_max = batch.services.proposer.shared_writes_max(shard)
+        self._size_bytes = 0
+
+    def add(self, number: int, request: PutRequest | DeleteRequest) -> None:
+        """Add the write at a position of the batch."""
+        self.numbers.append(number)
+        self.requests.append(request)
+        self._size_bytes += len(request.key) + (len(request.value) if isinstance(request, PutRequest) else 0)
+
+    @property
+    def is_full(self) -> bool:
+        """True if further writes need another entry."""
+        return (
+            len(self.numbers) >= self._count_max or self._size_bytes >= limits.BATCH_SHARED_WRITES_SIZE_BYTES
+        )
+
+    def set_result(self, outcomes: list[Outcome], /) -> None:
+        """Store the responses, and let the other writes continue separately."""
+        self.timeline.count = 0
+        for outcome in outcomes:
+            self.timeline.count += isinstance(outcome, bytes)
+        if self.timeline.count:
+            self.batch.instrumentation.finish(self.timeline, None)
+        for at, number in enumerate(self.numbers):
+            outcome = outcomes[at] if at < len(outcomes) else None
+            if isinstance(outcome, bytes):
+                self.batch.store(number, outcome)
+            else:
+                self.batch.start_item(number, None, self, outcome)
+
+    def set_exception(self, error: KvnodeError, /) -> None:
+        """Continue each write separately. A definite error may concern only some of them."""
+        for number in self.numbers:
+            self.batch.start_item(number, None, self, None if error.definite else error)
+
+
+def _written_key(operation: BatchOperation) -> bytes:
+    request = operation.put or operation.delete or operation.increment
+    return b"" if request is None else request.key or request.key_text.encode()
 
 
 def _encode_result(field: int, response: bytes) -> bytes:

@@ -27,8 +27,6 @@ from kvnode.types import Seconds
 
 SMALL_REQUEST_PARTS_MAX: Final = 1_024
 """A keyspace's request with more parts is large. A transaction without nesting has fewer by default."""
-SMALL_REQUEST_FIELDS_MAX: Final = 32
-"""A batch or a transaction with more top-level fields is large. Each operation or comparison is one field."""
 WEIGHT_MAX: Final = 512
 """The weight of the recently started requests at which further ones wait."""
 WEIGHT_PER_ITERATION: Final = 64
@@ -60,7 +58,7 @@ COUNTED_SIZE_BYTES_MIN: Final = 512 * 1024
 def may_be_large(method: Method, size_bytes: int) -> bool:
     """Return False if a request is certainly small. Each part or field has at least one byte."""
     if method.has_operations:
-        return size_bytes > SMALL_REQUEST_FIELDS_MAX
+        return size_bytes > limits.SMALL_REQUEST_FIELDS_MAX
     return size_bytes > SMALL_REQUEST_PARTS_MAX and method.service == KEYSPACES_SERVICE
 
 
@@ -69,7 +67,7 @@ def weight_of(method: Method, message: bytes) -> int:
     reader = Reader(message, SMALL_REQUEST_PARTS_MAX)
     if method.has_operations:
         fields = reader.count_fields()
-        return min(fields, limits.BATCH_OPERATIONS_MAX) if fields > SMALL_REQUEST_FIELDS_MAX else 0
+        return min(fields, limits.BATCH_OPERATIONS_MAX) if fields > limits.SMALL_REQUEST_FIELDS_MAX else 0
     parts = reader.measure(keyspaces_pb2.KeyspaceRequest.DESCRIPTOR)
     return WEIGHT_MAX if parts > SMALL_REQUEST_PARTS_MAX else 0
 

@@ -7784,12 +7784,118 @@ class KeyspaceStepCommand(protobuf.Message):
         return decoded
 
 
+class BatchedWrite(protobuf.Message):
+    """The message `kvapi.v1.BatchedWrite`."""
+
+    __slots__ = ("after", "key", "request", "ttl_ms", "value")
+    REQUEST_FIELD: Final = 4
+    AFTER_FIELD: Final = 5
+
+    def __init__(
+        self,
+        *,
+        key: bytes = b"",
+        value: bytes | None = None,
+        ttl_ms: int = 0,
+        request: RequestId | None = None,
+        after: list[OriginPosition] | None = None,
+    ) -> None:
+        self.key = key
+        self.value = value
+        self.ttl_ms = ttl_ms
+        self.request = request
+        self.after: list[OriginPosition] = [] if after is None else after
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if len(self.key):
+            protobuf.write_blob(out, 1, self.key)
+        if self.value is not None:
+            protobuf.write_blob(out, 2, self.value)
+        if self.ttl_ms:
+            protobuf.write_uint64(out, 3, self.ttl_ms)
+        if self.request is not None:
+            protobuf.write_blob(out, 4, self.request.encode())
+        for after_item in self.after:
+            protobuf.write_blob(out, 5, after_item.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> BatchedWrite:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return BatchedWrite.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.BatchedWrite, data, parts_max)
+        return BatchedWrite.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> BatchedWrite:
+        """Read the message that extends to the offset `end`."""
+        decoded = BatchedWrite()
+        while reader.at < end:
+            tag = reader.tag()
+            if tag == 10:
+                decoded.key = reader.blob()
+            elif tag == 18:
+                decoded.value = reader.blob()
+            elif tag == 24:
+                decoded.ttl_ms = reader.uint64()
+            elif tag == 34 and decoded.request is None:
+                decoded.request = RequestId.read(reader, reader.enter())
+            elif tag == 42:
+                decoded.after.append(OriginPosition.read(reader, reader.enter()))
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
+class BatchCommand(protobuf.Message):
+    """The message `kvapi.v1.BatchCommand`."""
+
+    __slots__ = ("writes",)
+    WRITES_FIELD: Final = 1
+
+    def __init__(self, *, writes: list[BatchedWrite] | None = None) -> None:
+        self.writes: list[BatchedWrite] = [] if writes is None else writes
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        for writes_item in self.writes:
+            protobuf.write_blob(out, 1, writes_item.encode())
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> BatchCommand:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return BatchCommand.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(replication_pb2.BatchCommand, data, parts_max)
+        return BatchCommand.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> BatchCommand:
+        """Read the message that extends to the offset `end`."""
+        decoded = BatchCommand()
+        while reader.at < end:
+            tag = reader.tag()
+            if tag == 10:
+                decoded.writes.append(BatchedWrite.read(reader, reader.enter()))
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
 class Command(protobuf.Message):
     """The message `kvapi.v1.Command`."""
 
     __slots__ = (
         "after",
         "age_ms",
+        "batch",
         "begins_history",
         "cluster",
         "collect",
@@ -7837,6 +7943,7 @@ class Command(protobuf.Message):
     KEYSPACE_FIELD: Final = 24
     KEYSPACE_COLLECT_FIELD: Final = 25
     AFTER_FIELD: Final = 27
+    BATCH_FIELD: Final = 28
     KEYSPACE_STEP_FIELD: Final = 40
 
     def __init__(
@@ -7868,6 +7975,7 @@ class Command(protobuf.Message):
         keyspace_collect: KeyspaceCollectCommand | None = None,
         space_allowance: int = 0,
         after: list[OriginPosition] | None = None,
+        batch: BatchCommand | None = None,
         keyspace_step: KeyspaceStepCommand | None = None,
     ) -> None:
         self.hlc = hlc
@@ -7896,6 +8004,7 @@ class Command(protobuf.Message):
         self.keyspace_collect = keyspace_collect
         self.space_allowance = space_allowance
         self.after: list[OriginPosition] = [] if after is None else after
+        self.batch = batch
         self.keyspace_step = keyspace_step
 
     @property
@@ -7939,6 +8048,8 @@ class Command(protobuf.Message):
             return "keyspace"
         if self.keyspace_collect is not None:
             return "keyspace_collect"
+        if self.batch is not None:
+            return "batch"
         if self.keyspace_step is not None:
             return "keyspace_step"
         return ""
@@ -7997,6 +8108,8 @@ class Command(protobuf.Message):
             protobuf.write_uint64(out, 26, self.space_allowance)
         for after_item in self.after:
             protobuf.write_blob(out, 27, after_item.encode())
+        if self.batch is not None:
+            protobuf.write_blob(out, 28, self.batch.encode())
         if self.keyspace_step is not None:
             protobuf.write_blob(out, 40, self.keyspace_step.encode())
         return out.getvalue()
@@ -8088,6 +8201,9 @@ class Command(protobuf.Message):
                 decoded.space_allowance = reader.uint64()
             elif tag == 218:
                 decoded.after.append(OriginPosition.read(reader, reader.enter()))
+            elif tag == 226 and not has_operation:
+                has_operation = True
+                decoded.batch = BatchCommand.read(reader, reader.enter())
             elif tag == 322 and not has_operation:
                 has_operation = True
                 decoded.keyspace_step = KeyspaceStepCommand.read(reader, reader.enter())

@@ -27,6 +27,7 @@ from kvnode.errors import CorruptRow, KvnodeError, NoLeader
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.placement.cluster_map import ClusterMap, peers_in, replicas_of
 from kvnode.protocol.raft.core import RaftSettings
+from kvnode.protocol.raft.decoded import DecodedCommands
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import FULL_RETRY_INTERVAL, Flusher
@@ -75,6 +76,7 @@ class ReplicaSet:
         self._clock = clock
         self._rng = rng
         self._loop = loop
+        self._decoded = DecodedCommands()
         self.meter = WorkMeter()
         self._map = shard_map
         self.replicas: dict[Shard, Replica] = {}
@@ -136,6 +138,7 @@ class ReplicaSet:
             floor=self.floors.get(shard, (0, 0)),
             meter=self.meter,
             monotonic=self._loop.time,
+            decoded=self._decoded,
         )
         if former is None:
             replica.restore_local_rows(self._store.scan(shard, LOCAL, after_prefix(LOCAL)), now)

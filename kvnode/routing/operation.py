@@ -148,6 +148,8 @@ class Operation(Expiring, Generic[R]):
         """True if the request may be sent again after an attempt with an unknown outcome."""
         self.is_patient = False
         """True if the client cannot retry, so that the operation also waits out this node's own troubles."""
+        self.may_retry = True
+        """False if the owner handles a failed attempt."""
         self.retries: Retries | None = None
         """The failed attempts, if there are any."""
         self.has_large_token = False
@@ -165,6 +167,11 @@ class Operation(Expiring, Generic[R]):
             self.advance()
         except (Exception, InvariantViolated) as error:
             self._crash(error)
+
+    def start_after(self, error: KvnodeError, responder: Waiter[R]) -> None:
+        """Begin as if the first attempt had failed with `error`. Another operation has made that attempt."""
+        self._responder = responder
+        self._on_forward_ended(error)
 
     def cancel(self) -> None:
         """End the operation without a result. A write may still take effect."""
@@ -481,7 +488,7 @@ class Operation(Expiring, Generic[R]):
     def _maybe_retry(self, error: KvnodeError) -> bool:
         """Plan again after a delay if `routing.retries` allows it. Return True in that case."""
         services = self.services
-        if self._is_done or self.context.hops or not services.proposer.serving:
+        if self._is_done or self.context.hops or not (self.may_retry and services.proposer.serving):
             return False
         now = services.driver.time()
         until = min(now + (PATIENCE if self.is_patient else LEADER_WAIT_MAX), self.deadline - LAST_ATTEMPT)

@@ -152,6 +152,17 @@ class Proposer:
         """Return `count`, or less if the node has no room to flush that many deletes."""
         return self._space.measured.rows_per_shard_max(count)
 
+    def shared_writes_max(self, shard: Shard) -> int:
+        """Return the number of a batch's writes that may share an entry now."""
+        if self._space.is_restricted:  # Each write is admitted or rejected by itself.
+            return 1
+        replica = self._replicas.get(shard)
+        is_local = replica is not None and replica.is_leader
+        # A larger forwarded batch would wait for its turn a second time.
+        return self.deletes_per_entry_max(
+            limits.BATCH_OPERATIONS_MAX if is_local else limits.SMALL_REQUEST_FIELDS_MAX
+        )
+
     def propose(
         self, replica: Replica, command: Command, waiter: Waiter[ApplyResult], timeline: Timeline
     ) -> Index:
@@ -192,6 +203,8 @@ class Proposer:
         size_bytes = (len(data) + _kept_bytes(replica, command)) * copies
         if command.keyspace is not None:
             size_bytes += _replaced_bytes(replica, command.keyspace, len(data))
+        if command.batch is not None:
+            size_bytes += ROW_SIZE_BYTES * (len(command.batch.writes) - 1)
         if len(data) >= LONG_KEY_SIZE_BYTES_MIN:
             size_bytes += _link_bytes_of(command)
             # On a small disk, one entry can exceed the log. The WAL then borrows the space until a flush.
@@ -348,6 +361,8 @@ def _native_writes(command: Command) -> list[bytes]:
         return [command.put.key]
     if command.delete is not None:
         return [command.delete.key]
+    if command.batch is not None:
+        return [write.key for write in command.batch.writes]
     part = part_of(command)
     return [] if part is None else written_keys(part.then + part.otherwise)
 
@@ -478,8 +493,8 @@ def _verify_rows(replica: Replica, command: Command) -> None:
         machine.rows.version(command.put.key)
         if command.put.sequential:
             _verify_sequences(replica, [command.put.key])
-    elif command.delete is not None:
-        machine.rows.version(command.delete.key)
+    elif command.delete is not None or command.batch is not None:
+        _verify_keys(replica, _native_writes(command))
     elif command.delete_prefix is not None:
         PrefixPage(machine.rows, command.delete_prefix)
     elif command.keyspace is not None:
@@ -488,7 +503,11 @@ def _verify_rows(replica: Replica, command: Command) -> None:
         puts = [operation.put for operation in part.then + part.otherwise]
         _verify_sequences(replica, [put.key for put in puts if put is not None and put.sequential])
         locks = locks_of(part)
-        budget = Budget(machine.meter, rules.ENTRY_WORK_MAX)
-        for key in locks.writes + locks.reads:
-            if budget.left >= 0:
-                machine.rows.version(key)
+        _verify_keys(replica, [*locks.writes, *locks.reads])
+
+
+def _verify_keys(replica: Replica, keys: list[bytes]) -> None:
+    budget = Budget(replica.machine.meter, rules.ENTRY_WORK_MAX)
+    for key in keys:
+        if budget.left >= 0:
+            replica.machine.rows.version(key)

@@ -25,6 +25,19 @@ class Decision(Value):
         return self.outcome, self.forgotten
 
 
+class BatchApplied(Value):
+    """The result of a `BatchCommand`."""
+
+    __slots__ = ("results",)
+
+    def __init__(self, results: list[WriteResult | None]) -> None:
+        self.results = results
+        """The results of the first writes. A write with None or without a result has had no effect."""
+
+    def _fields(self) -> tuple[object, ...]:
+        return tuple(self.results)
+
+
 class Expired(NamedTuple):
     """The result of an entry that renews, expires or revokes leases and deletes expired keys."""
 
@@ -67,6 +80,7 @@ class Retired(NamedTuple):
 
 ApplyResult = (
     WriteResult
+    | BatchApplied
     | TxnResult
     | Vote
     | AlreadyResolved

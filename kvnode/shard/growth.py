@@ -21,6 +21,7 @@ COMMANDS: Final[dict[str, Growth | None]] = {
     "delete_prefix": Growth.FREES,
     # The growth of these commands depends on their contents.
     "delete": None,
+    "batch": None,
     "transact": None,
     "prepare": None,
     "keyspace": None,
@@ -56,6 +57,10 @@ def growth_of(command: Command, exists: Callable[[bytes], bool]) -> Growth:
         return growth
     if command.delete is not None:
         return Growth.FREES if exists(command.delete.key) else Growth.RESIDUE
+    if command.batch is not None:
+        if any(write.value is not None for write in command.batch.writes):
+            return Growth.ADDS
+        return Growth.FREES if any(exists(write.key) for write in command.batch.writes) else Growth.RESIDUE
     if command.keyspace is not None:
         return growth_of_request(command.keyspace) or Growth.RESIDUE
     part = part_of(command) or TransactionPart()

@@ -35,6 +35,7 @@ from kvnode.protocol.lease_clock import LeaseClock, LeaseTimeEstimate
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuration
 from kvnode.protocol.raft.core import Raft, RaftSettings
+from kvnode.protocol.raft.decoded import DecodedCommands
 from kvnode.protocol.raft.log import RaftLog
 from kvnode.protocol.raft.messages import OutgoingResponse
 from kvnode.protocol.raft.role import Role
@@ -102,6 +103,7 @@ class Replica:
         floor: tuple[Term, Index] = (0, 0),
         meter: WorkMeter | None = None,
         monotonic: Callable[[], Seconds] = float,
+        decoded: DecodedCommands | None = None,
     ) -> None:
         """Create a replica from its recovered state.
 
@@ -113,11 +115,12 @@ class Replica:
             floor: The end of the log of an earlier replica of this shard on this node, as in `Raft`.
             meter: The node's total, to which the replica adds its work.
             monotonic: The clock of `now`. Reads use it to hide expired keys, and no entry depends on it.
+            decoded: The node's cache of validated commands.
         """
         self.shard = shard
         self.me = me
         self.clock = clock
-        self.machine = StateMachine(table, meter)
+        self.machine = StateMachine(table, meter, decoded)
         # Flushed entries are committed, even if the last hard state has a lower commit index.
         hard_state = hard_state._replace(commit=max(hard_state.commit, self.machine.applied))
         self._first_voters = tuple(voters)

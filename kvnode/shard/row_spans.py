@@ -41,6 +41,8 @@ def rows_of(machine: StateMachine, command: Command) -> RowSet:
         return [DATA + command.put.key]
     if command.delete is not None:
         return [DATA + command.delete.key]
+    if command.batch is not None:
+        return [DATA + write.key for write in command.batch.writes]
     if command.sequence is not None:
         return [row for write in command.sequence.writes for row in rows_of_eventual(machine, write.key)]
     if (part := part_of(command)) is not None:

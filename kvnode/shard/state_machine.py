@@ -13,7 +13,9 @@ from typing import Final
 
 from kvapi.v1 import kv_pb2
 from kvcommon.key_text import quote_key
+from kvnode import rules
 from kvnode.codec.messages import (
+    BatchCommand,
     BatchResult,
     CollectCommand,
     Command,
@@ -43,9 +45,10 @@ from kvnode.invariant import InvariantViolated, invariant
 from kvnode.protocol.eventual.seen import Vector
 from kvnode.protocol.eventual.watermarks import Watermarks, decode_watermarks
 from kvnode.protocol.eventual.write import write_of
+from kvnode.protocol.raft.decoded import DecodedCommands
 from kvnode.protocol.two_phase_commit.locks import Locks
-from kvnode.shard.apply_result import ApplyResult, Retired, Unfinished
-from kvnode.shard.budget import WorkMeter, copy_cost
+from kvnode.shard.apply_result import ApplyResult, BatchApplied, Retired, Unfinished
+from kvnode.shard.budget import Budget, WorkMeter, copy_cost
 from kvnode.shard.client_sessions import (
     ClientSessions,
     CompareFailure,
@@ -84,8 +87,11 @@ class StateMachine:
     It applies strong writes and single-shard transactions itself, and passes the other commands to handlers.
     """
 
-    def __init__(self, table: Table, meter: WorkMeter | None = None) -> None:
-        """Load the state. `meter` counts the work on the rows, and several shards may share it."""
+    def __init__(
+        self, table: Table, meter: WorkMeter | None = None, decoded: DecodedCommands | None = None
+    ) -> None:
+        """Load the state. `meter` counts the work on the rows. Several shards may share it and `decoded`."""
+        self.decoded = decoded or DecodedCommands()
         self.table = table
         self.meter = meter or WorkMeter()
         self.rows = Rows(table, self.meter)
@@ -216,7 +222,7 @@ class StateMachine:
     def apply(self, entry: Entry) -> ApplyResult:
         """Apply the next entry and return its result."""
         invariant(entry.index == self.applied + 1, "entry %s applied after %s", entry.index, self.applied)
-        command = Command.decode(entry.data)
+        command = self.decoded.take(entry.data)
         if entry.index == 1 or command.begins_history:
             self.generation = command.hlc
             self.table.put(HISTORY, _U64.pack(self.generation))
@@ -259,6 +265,8 @@ class StateMachine:
         if command.delete is not None:
             delete = command.delete
             return self._put_or_delete_key(index, now, command.after, delete.key, None, delete.if_revision)
+        if command.batch is not None:
+            return self._on_batch(index, now, command.batch)
         if command.sequence is not None:
             writes = [write_of(write) for write in command.sequence.writes]
             return self.eventual.sequence_all(index, self._term, now, writes)
@@ -333,6 +341,26 @@ class StateMachine:
         if put.sequential and isinstance(result, WriteResult):
             result.sequence_offset = self.sequences.offset
         return result
+
+    def _on_batch(self, index: Index, now: Hlc, batch: BatchCommand) -> BatchApplied:
+        """Apply each write as an entry of its own would, except that all get the same revision."""
+        budget = Budget(self.meter, rules.STEP_WORK_MAX)
+        results: list[WriteResult | None] = []
+        for write in batch.writes:
+            if budget.left < 0:  # The old values were large.
+                break
+            request = write.request
+            result: object = None if request is None else self.clients.find(request, now)
+            if result is None:
+                self._writer.begin_revision()
+                self.events.source.writer = b"" if request is None else request.session
+                result = self._put_or_delete_key(
+                    index, now, write.after, write.key, write.value, None, write.ttl_ms
+                )
+                if request is not None and isinstance(result, WriteResult):
+                    self._results.record(index, request, result)
+            results.append(result if isinstance(result, WriteResult) else None)
+        return BatchApplied(results)
 
     def _put_or_delete_key(
         self,

@@ -131,6 +131,24 @@ def keys(log: Recorder) -> None:
     log.do("that begins a generation", term_start={}, begins_history=True, hlc=NOW + 1)
 
 
+def batches(log: Recorder) -> None:
+    log.prepare(1, put(b"locked", b"0"))
+    writes = [
+        {"key": b"a", "value": b"1", "request": request(_session(1), 1)},
+        {"key": b"locked", "value": b"1", "request": request(_session(1), 2)},
+        {"key": b"empty", "value": b"", "ttl_ms": 5_000, "after": _vector(n1=3)},
+    ]
+    for what in ("with a locked key", "retried"):
+        log.do(what, batch={"writes": writes})
+    log.do("of deletes", batch={"writes": [{"key": b"a"}, {"key": b"missing"}]})
+
+
+def batch_limits(log: Recorder) -> None:
+    for key in _keys(6):
+        log.do(put={"key": key, "value": bytes(MIB)})
+    log.do("that replaces too much", batch={"writes": [{"key": key, "value": b"1"} for key in _keys(6)]})
+
+
 def eventual_writes(log: Recorder) -> None:
     log.do(put={"key": b"k", "value": b"strong"})
     log.do("behind a strong write", sequence={"writes": [eventual(1, base=0)]})
@@ -575,6 +593,8 @@ def conflicts(log: Recorder) -> None:
 
 SCRIPTS = (
     keys,
+    batches,
+    batch_limits,
     eventual_writes,
     write_order,
     delayed_writes,

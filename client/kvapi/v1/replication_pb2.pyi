@@ -176,6 +176,26 @@ class PutCommand(_message.Message):
     keep_ttl: bool
     def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., if_revision: _Optional[int] = ..., lease: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., sequential: bool = ..., keep_ttl: bool = ...) -> None: ...
 
+class BatchCommand(_message.Message):
+    __slots__ = ("writes",)
+    WRITES_FIELD_NUMBER: _ClassVar[int]
+    writes: _containers.RepeatedCompositeFieldContainer[BatchedWrite]
+    def __init__(self, writes: _Optional[_Iterable[_Union[BatchedWrite, _Mapping]]] = ...) -> None: ...
+
+class BatchedWrite(_message.Message):
+    __slots__ = ("key", "value", "ttl_ms", "request", "after")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    value: bytes
+    ttl_ms: int
+    request: _kv_pb2.RequestId
+    after: _containers.RepeatedCompositeFieldContainer[_kv_pb2.OriginPosition]
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., request: _Optional[_Union[_kv_pb2.RequestId, _Mapping]] = ..., after: _Optional[_Iterable[_Union[_kv_pb2.OriginPosition, _Mapping]]] = ...) -> None: ...
+
 class DeleteCommand(_message.Message):
     __slots__ = ("key", "if_revision")
     KEY_FIELD_NUMBER: _ClassVar[int]
@@ -437,7 +457,7 @@ class ConfigureCommand(_message.Message):
     def __init__(self, voters: _Optional[_Iterable[str]] = ..., outgoing: _Optional[_Iterable[str]] = ..., learners: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Command(_message.Message):
-    __slots__ = ("hlc", "term_start", "put", "delete", "sequence", "collect", "transact", "prepare", "decide", "resolve", "forget", "configure", "cluster", "retire", "grant", "revoke", "expire", "delete_prefix", "keyspace", "keyspace_collect", "keyspace_step", "request", "traceparent", "age_ms", "begins_history", "space_allowance", "after")
+    __slots__ = ("hlc", "term_start", "put", "delete", "sequence", "collect", "transact", "prepare", "decide", "resolve", "forget", "configure", "cluster", "retire", "grant", "revoke", "expire", "delete_prefix", "keyspace", "keyspace_collect", "keyspace_step", "batch", "request", "traceparent", "age_ms", "begins_history", "space_allowance", "after")
     HLC_FIELD_NUMBER: _ClassVar[int]
     TERM_START_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
@@ -459,6 +479,7 @@ class Command(_message.Message):
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
     KEYSPACE_COLLECT_FIELD_NUMBER: _ClassVar[int]
     KEYSPACE_STEP_FIELD_NUMBER: _ClassVar[int]
+    BATCH_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
     AGE_MS_FIELD_NUMBER: _ClassVar[int]
@@ -486,13 +507,14 @@ class Command(_message.Message):
     keyspace: _keyspaces_pb2.KeyspaceRequest
     keyspace_collect: _keyspaces_pb2.KeyspaceCollectCommand
     keyspace_step: KeyspaceStepCommand
+    batch: BatchCommand
     request: _kv_pb2.RequestId
     traceparent: str
     age_ms: int
     begins_history: bool
     space_allowance: int
     after: _containers.RepeatedCompositeFieldContainer[_kv_pb2.OriginPosition]
-    def __init__(self, hlc: _Optional[int] = ..., term_start: _Optional[_Union[TermStartCommand, _Mapping]] = ..., put: _Optional[_Union[PutCommand, _Mapping]] = ..., delete: _Optional[_Union[DeleteCommand, _Mapping]] = ..., sequence: _Optional[_Union[SequenceCommand, _Mapping]] = ..., collect: _Optional[_Union[CollectCommand, _Mapping]] = ..., transact: _Optional[_Union[TransactCommand, _Mapping]] = ..., prepare: _Optional[_Union[PrepareCommand, _Mapping]] = ..., decide: _Optional[_Union[DecideCommand, _Mapping]] = ..., resolve: _Optional[_Union[ResolveCommand, _Mapping]] = ..., forget: _Optional[_Union[ForgetCommand, _Mapping]] = ..., configure: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., cluster: _Optional[_Union[_members_pb2.ClusterCommand, _Mapping]] = ..., retire: _Optional[_Union[RetireCommand, _Mapping]] = ..., grant: _Optional[_Union[GrantCommand, _Mapping]] = ..., revoke: _Optional[_Union[RevokeCommand, _Mapping]] = ..., expire: _Optional[_Union[ExpireCommand, _Mapping]] = ..., delete_prefix: _Optional[_Union[DeletePrefixCommand, _Mapping]] = ..., keyspace: _Optional[_Union[_keyspaces_pb2.KeyspaceRequest, _Mapping]] = ..., keyspace_collect: _Optional[_Union[_keyspaces_pb2.KeyspaceCollectCommand, _Mapping]] = ..., keyspace_step: _Optional[_Union[KeyspaceStepCommand, _Mapping]] = ..., request: _Optional[_Union[_kv_pb2.RequestId, _Mapping]] = ..., traceparent: _Optional[str] = ..., age_ms: _Optional[int] = ..., begins_history: bool = ..., space_allowance: _Optional[int] = ..., after: _Optional[_Iterable[_Union[_kv_pb2.OriginPosition, _Mapping]]] = ...) -> None: ...
+    def __init__(self, hlc: _Optional[int] = ..., term_start: _Optional[_Union[TermStartCommand, _Mapping]] = ..., put: _Optional[_Union[PutCommand, _Mapping]] = ..., delete: _Optional[_Union[DeleteCommand, _Mapping]] = ..., sequence: _Optional[_Union[SequenceCommand, _Mapping]] = ..., collect: _Optional[_Union[CollectCommand, _Mapping]] = ..., transact: _Optional[_Union[TransactCommand, _Mapping]] = ..., prepare: _Optional[_Union[PrepareCommand, _Mapping]] = ..., decide: _Optional[_Union[DecideCommand, _Mapping]] = ..., resolve: _Optional[_Union[ResolveCommand, _Mapping]] = ..., forget: _Optional[_Union[ForgetCommand, _Mapping]] = ..., configure: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., cluster: _Optional[_Union[_members_pb2.ClusterCommand, _Mapping]] = ..., retire: _Optional[_Union[RetireCommand, _Mapping]] = ..., grant: _Optional[_Union[GrantCommand, _Mapping]] = ..., revoke: _Optional[_Union[RevokeCommand, _Mapping]] = ..., expire: _Optional[_Union[ExpireCommand, _Mapping]] = ..., delete_prefix: _Optional[_Union[DeletePrefixCommand, _Mapping]] = ..., keyspace: _Optional[_Union[_keyspaces_pb2.KeyspaceRequest, _Mapping]] = ..., keyspace_collect: _Optional[_Union[_keyspaces_pb2.KeyspaceCollectCommand, _Mapping]] = ..., keyspace_step: _Optional[_Union[KeyspaceStepCommand, _Mapping]] = ..., batch: _Optional[_Union[BatchCommand, _Mapping]] = ..., request: _Optional[_Union[_kv_pb2.RequestId, _Mapping]] = ..., traceparent: _Optional[str] = ..., age_ms: _Optional[int] = ..., begins_history: bool = ..., space_allowance: _Optional[int] = ..., after: _Optional[_Iterable[_Union[_kv_pb2.OriginPosition, _Mapping]]] = ...) -> None: ...
 
 class KeyspaceStepCommand(_message.Message):
     __slots__ = ("keyspace",)

@@ -127,7 +127,7 @@ class PeerValidator:
                 continue
             if problem := validation.validate_leader(replica.raft, sender, append.term):
                 raise InvalidRequest(f"appends[{number}].term", problem)
-            if problem := validation.validate_append(replica.raft, append):
+            if problem := validation.validate_append(replica.raft, append, replica.machine.decoded):
                 raise InvalidRequest(f"appends[{number}].entries", problem)
 
     def _snapshot(self, request: replication_pb2.InstallSnapshotRequest) -> None:

@@ -14,6 +14,7 @@ from google.protobuf.message import DecodeError
 from kvnode.codec.messages import Command, ShardAppend
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION
 from kvnode.protocol.raft.core import Raft
+from kvnode.protocol.raft.decoded import DecodedCommands
 from kvnode.protocol.raft.role import ENTRY_COMMAND, Role
 from kvnode.types import Index, NodeName, Term
 
@@ -42,8 +43,8 @@ def validate_leader(r: Raft, sender: NodeName, term: Term) -> str | None:
     return validate_term(r, term)
 
 
-def validate_append(r: Raft, append: ShardAppend) -> str | None:
-    """Return the reason why no correct leader can send this append, or None if it is valid."""
+def validate_append(r: Raft, append: ShardAppend, decoded: DecodedCommands) -> str | None:
+    """Return why no correct leader can send this append, or None. Its commands are added to `decoded`."""
     term = append.term
     before = append.previous_term
     previous = append.previous_index
@@ -62,7 +63,7 @@ def validate_append(r: Raft, append: ShardAppend) -> str | None:
                 f"entry {at} has the invalid term {entry_term}: it follows an entry of term {before} "
                 f"in an append of term {term}"
             )
-        if not _is_command(entry.kind, entry.data):
+        if not _is_command(entry.kind, entry.data, decoded):
             return f"entry {previous + len(terms) + 1} is not a command of this release"
         terms.append(entry_term)
         before = entry_term
@@ -71,7 +72,7 @@ def validate_append(r: Raft, append: ShardAppend) -> str | None:
     return None
 
 
-def _is_command(kind: int, data: bytes) -> bool:
+def _is_command(kind: int, data: bytes, decoded: DecodedCommands) -> bool:
     """Return True if `data` is a known command that matches `kind`.
 
     The kind matters because a configuration entry takes effect before it is applied.
@@ -82,7 +83,10 @@ def _is_command(kind: int, data: bytes) -> bool:
         return False
     if command.configure is not None:
         return kind == ENTRY_CONFIGURATION and len(command.configure.voters) > 0
-    return kind == ENTRY_COMMAND and command.which_operation != ""
+    if kind != ENTRY_COMMAND or not command.which_operation:
+        return False
+    decoded.keep(data, command)
+    return True
 
 
 def _contradiction(r: Raft, previous: Index, previous_term: Term, terms: list[Term]) -> str | None:

@@ -8,6 +8,7 @@ from kvapi.v1 import replication_pb2
 from kvnode.codec.messages import ShardAppend
 from kvnode.protocol.raft import validation
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuration
+from kvnode.protocol.raft.decoded import DecodedCommands
 from tests.support.raft_messages import DATA, append, follower
 
 CONFIGURE = replication_pb2.Command(configure=Configuration(("n1", "n2")).to_command()).SerializeToString()
@@ -29,7 +30,7 @@ NO_VOTERS = replication_pb2.Command(configure=Configuration(()).to_command()).Se
 def test_valid_append_is_accepted(message: ShardAppend) -> None:
     """An append is valid even if it starts beyond the log's end or conflicts with uncommitted entries."""
     raft = follower(commit=0 if message.term == 9 else 2)
-    assert validation.validate_append(raft, message) is None
+    assert validation.validate_append(raft, message, DecodedCommands()) is None
 
 
 @pytest.mark.parametrize(
@@ -51,7 +52,7 @@ def test_valid_append_is_accepted(message: ShardAppend) -> None:
 )
 def test_invalid_append_is_rejected_with_a_reason(message: ShardAppend, reason: str) -> None:
     """These appends would truncate committed entries, describe an impossible log, or fail to apply."""
-    assert reason in (validation.validate_append(follower(), message) or "")
+    assert reason in (validation.validate_append(follower(), message, DecodedCommands()) or "")
 
 
 @pytest.mark.parametrize(
@@ -59,7 +60,7 @@ def test_invalid_append_is_rejected_with_a_reason(message: ShardAppend, reason: 
 )
 def test_inconsistent_or_empty_configuration_entry_is_rejected(kind: int, data: bytes) -> None:
     """Raft reads the entry's kind and the state machine reads its command, so the two must agree."""
-    assert validation.validate_append(follower(), append((3, 2), 3, kind=kind, data=data))
+    assert validation.validate_append(follower(), append((3, 2), 3, kind=kind, data=data), DecodedCommands())
 
 
 @pytest.mark.parametrize(
