@@ -115,6 +115,7 @@ class Load:
         """Create a load of `rate` operations per second."""
         self.ledger = Ledger()
         self.latencies = Latencies()
+        """The latencies of the current phase."""
         self.rate = rate
         self.issued = 0
         self.in_flight_peak = 0
@@ -137,13 +138,13 @@ class Load:
             if (delay := due - time.monotonic()) > 0:
                 await asyncio.sleep(delay)
             await self._slots.acquire()
-            task = asyncio.create_task(self._run_operation(mix[self.issued % len(mix)], self.issued, due))
+            kind = mix[self.issued % len(mix)]
+            task = asyncio.create_task(self._run_operation(kind, self.issued, due, self.latencies))
             self._running.add(task)
             task.add_done_callback(self._on_done)
             self.issued += 1
             self.in_flight_peak = max(self.in_flight_peak, len(self._running))
-        if self._running:
-            await asyncio.wait(self._running)
+        await self.wait_for_issued()
         if self._error is not None:
             raise self._error
 
@@ -153,11 +154,21 @@ class Load:
             self._error = task.exception()  # `_run_operation` handles KvError, so this is a bug.
             self._stop.set()
 
+    def begin_phase(self) -> Latencies:
+        """Record the operations that are issued from now on separately, and return their latencies."""
+        self.latencies = Latencies()
+        return self.latencies
+
+    async def wait_for_issued(self) -> None:
+        """Wait for the operations in flight, while the load continues."""
+        if self._running:
+            await asyncio.wait(self._running)
+
     def stop(self) -> None:
         """Stop issuing operations."""
         self._stop.set()
 
-    async def _run_operation(self, kind: Kind, number: int, due: float) -> None:
+    async def _run_operation(self, kind: Kind, number: int, due: float, latencies: Latencies) -> None:
         ok = True
         try:
             if kind.operation == "put":
@@ -169,7 +180,7 @@ class Load:
             self.ledger.failures[error.reason] += 1
         finally:
             self._slots.release()
-        self.latencies.record(kind, time.monotonic() - due, ok)
+        latencies.record(kind, time.monotonic() - due, ok)
 
     async def _put(self, kind: Kind, number: int) -> None:
         self._strong_puts += kind is STRONG_PUT

@@ -28,7 +28,7 @@ from kvcommon.hashing import shard_of
 from kvcommon.transport import TRANSPORT_DEFAULT, async_channel
 from kvctl.cli.errors import CliError, ExitCode
 from kvctl.demo.checks import CONVERGENCE_TIMEOUT_S, NODE_TIMEOUT_S, POLL_INTERVAL_S, Checks
-from kvctl.demo.load import BUSY_TAG, Load, longest_gap_s
+from kvctl.demo.load import BUSY_TAG, Latencies, Load, longest_gap_s
 from kvctl.demo.narrator import Narrator, format_seconds
 from kvctl.demo.transfers import SUCCESS, TELLERS, Transfers
 from kvctl.playground.cluster import Playground, PlaygroundError, free_base_port
@@ -36,8 +36,14 @@ from kvctl.playground.files import PlaygroundFiles
 
 NODES = 3
 SHARDS = 8
-RATE = 400.0
-"""The rate of the load, in operations per second."""
+RATE = 50.0
+"""The rate of the load, in operations per second.
+
+The nodes and the client share the machine, and may be pure Python. The rate must leave most of two cores
+idle, or the latencies would only show the time spent in queues.
+"""
+WARM_UP_S = 1.0
+"""The time in which the client connects and the leaderships settle. It belongs to neither latency table."""
 STEADY_S = 4.0
 DOWN_S = 3.0
 """The time for which the killed node stays down."""
@@ -71,17 +77,16 @@ class Demo:
             running = asyncio.gather(load.run(), transfers.run())
             try:
                 await self.serve(load)
-                await self.crash(client, transfers)
+                during_crash = await self.crash(client, load, transfers)
             finally:
                 load.stop()
                 transfers.stop()
                 await running
-            self.crash_report(load)
+            self.crash_report(load, during_crash)
             await self.audit(transfers)
             await self.isolated(client)
             await self.supersede(client)
             await self.verify(client, load)
-        self.table(load)
 
     def _elapsed(self, figure: str, began: float) -> str:
         """Record the seconds since `began` under the name `figure`, and return them as bold text."""
@@ -107,26 +112,42 @@ class Demo:
         )
 
     async def serve(self, load: Load) -> None:
-        """Let the load run without failures, and measure the longest gap between writes as a baseline."""
+        """Let the load run without failures, and report its latencies and the longest gap between writes."""
         self.narrator.chapter("Run a steady load of strong and eventual puts and gets")
         self.narrator.fact(
             f"The async SDK sends {RATE:.0f} operations per second (open loop). "
             "Half of the strong puts go to one busy shard."
         )
         with self.narrator.waiting("running the load …"):
+            await asyncio.sleep(WARM_UP_S)
+            healthy = load.begin_phase()
             await asyncio.sleep(STEADY_S)
+        load.begin_phase()
         acks = [ack.at for ack in load.ledger.acks if ack.busy]
         now = time.monotonic()
-        gap = longest_gap_s(acks, now - STEADY_S * 0.75, now)
+        gap = longest_gap_s(acks, now - STEADY_S, now)
         self.figures["steady_gap_s"] = round(gap, 4)
         self.narrator.fact(
             f"{len(load.ledger.strong):,} strong and {len(load.ledger.eventual):,} eventual puts were "
             "acknowledged. The longest gap between writes on the busy shard was "
             f"[bold]{format_seconds(gap)}[/]."
         )
+        await load.wait_for_issued()
+        self._latency_table("healthy", healthy, "while all nodes are healthy")
 
-    async def crash(self, client: kvclient.AsyncClient, transfers: Transfers) -> None:
-        """Kill the leader of the busy shard during transfers, then restart it and wait for it to catch up."""
+    def _latency_table(self, phase: str, latencies: Latencies, when: str) -> None:
+        """Print the latencies of one phase, and record them under the name `phase`."""
+        rows = latencies.rows()
+        self.figures[f"latency_{phase}"] = [row._asdict() for row in rows]
+        self.narrator.fact(f"Latencies {when}, measured from each operation's scheduled start:")
+        self.narrator.latencies(rows)
+
+    async def crash(self, client: kvclient.AsyncClient, load: Load, transfers: Transfers) -> Latencies:
+        """Kill the leader of the busy shard during transfers, then restart it and wait for it to catch up.
+
+        Returns:
+            The latencies of the operations that began from the crash on.
+        """
         narrator = self.narrator
         playground = self.playground
         topology = await asyncio.to_thread(self.checks.topology)
@@ -136,6 +157,7 @@ class Demo:
         self.victim_shards = set(led)
         narrator.chapter(f"Crash {victim}, the leader of the busy shard, with kill -9 during transfers")
         await transfers.burst()
+        latencies = load.begin_phase()
         self.killed_at = time.monotonic()
         playground.kill(victim)
         self.figures |= {"victim": victim, "busy_shard": location.shard, "shards_led": led}
@@ -165,8 +187,9 @@ class Demo:
             narrator.claim(True, f"{victim} caught up with the leaders in {took} while under load")
         with narrator.waiting("running the load …"):
             await asyncio.sleep(AFTER_S)
+        return latencies
 
-    def crash_report(self, load: Load) -> None:
+    def crash_report(self, load: Load, latencies: Latencies) -> None:
         """Report how long the crash interrupted writes, and how many operations failed."""
         ledger = load.ledger
         until = min(time.monotonic(), self.killed_at + DOWN_S)
@@ -196,6 +219,8 @@ class Demo:
             )
         failed = ", ".join(f"{count} {reason}" for reason, count in ledger.failures.most_common()) or "none"
         self.narrator.fact(f"Failures among {load.issued:,} operations: [bold]{failed}[/].")
+        self.figures |= {"operations": load.issued, "in_flight_peak": load.in_flight_peak}
+        self._latency_table("crash", latencies, "from the crash until after the restart")
 
     async def audit(self, transfers: Transfers) -> None:
         """Verify that every transfer was atomic and succeeded, including those in flight during the crash."""
@@ -437,18 +462,6 @@ class Demo:
             shards == self.playground.shards,
             f"all replicas have the same state hash in {shards} of {self.playground.shards} shards",
         )
-
-    def table(self, load: Load) -> None:
-        """Print the latencies of the whole run."""
-        rows = load.latencies.rows()
-        self.figures |= {"operations": load.issued, "in_flight_peak": load.in_flight_peak}
-        self.figures["latency"] = [row._asdict() for row in rows]
-        self.narrator.chapter("Latencies of the whole run, including the crash")
-        self.narrator.fact(
-            "[dim]Measured from each operation's scheduled start, so time spent waiting is included. "
-            f"{load.issued:,} operations, at most {load.in_flight_peak} in flight.[/]"
-        )
-        self.narrator.latencies(rows)
 
 
 def state_name(status: kvclient.WriteStatus | None) -> str:

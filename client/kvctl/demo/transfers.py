@@ -20,9 +20,10 @@ TELLERS = 4
 OPENING_BALANCE = 1_000
 """The opening balance of each account."""
 TOTAL = 2 * TELLERS * OPENING_BALANCE
-TELLER_PAUSE_S = 0.2
-AUDITOR_PAUSE_S = 0.1
+TELLER_PAUSE_S = 1.0
+AUDITOR_PAUSE_S = 0.5
 """The pauses keep this workload small compared with the main load."""
+RETRY_PAUSE_S = 0.1
 BURST_WAIT_S_MAX = 5.0
 """The time that a burst waits for earlier transfers to complete."""
 BURSTS_MAX = 20
@@ -158,7 +159,7 @@ class Transfers:
                 self.rejections[error.reason] += 1
                 if self._stop.is_set():
                     return ""
-                await asyncio.sleep(AUDITOR_PAUSE_S)
+                await asyncio.sleep(RETRY_PAUSE_S)
 
     async def _audit(self) -> None:
         while not self._stop.is_set():

@@ -53,6 +53,26 @@ def test_load_records_every_operation_and_acknowledged_write() -> None:
     run_on_fake_network(scenario())
 
 
+def test_operation_belongs_to_the_phase_in_which_it_was_issued() -> None:
+    async def scenario() -> None:
+        async with FakeCluster() as cluster, kvclient.connect(f"kv://{cluster.endpoints}") as client:
+            load = Load(client, rate=2000.0)
+            first = load.begin_phase()
+            running = asyncio.ensure_future(load.run())
+            while not load.issued:
+                await asyncio.sleep(0)
+            issued_in_first = load.issued
+            assert not first.rows()
+            second = load.begin_phase()
+            await load.wait_for_issued()
+            assert sum(row.operations for row in first.rows()) == issued_in_first
+            load.stop()
+            await running
+            assert sum(row.operations for row in second.rows()) == load.issued - issued_in_first
+
+    run_on_fake_network(scenario())
+
+
 def test_load_detects_a_strong_read_that_misses_an_acknowledged_write() -> None:
 
     async def scenario() -> None:

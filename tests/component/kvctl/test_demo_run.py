@@ -92,8 +92,11 @@ class FakePlayground:
 @pytest.fixture
 def playground(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakePlayground]:
     """Return a fake playground, and shorten the demo's phases."""
-    for name in ("STEADY_S", "DOWN_S", "AFTER_S"):
+    for name in ("WARM_UP_S", "STEADY_S", "DOWN_S", "AFTER_S"):
         monkeypatch.setattr(demo_module, name, 0.15)
+    monkeypatch.setattr(demo_module, "RATE", 400.0)
+    monkeypatch.setattr("kvctl.demo.transfers.TELLER_PAUSE_S", 0.2)
+    monkeypatch.setattr("kvctl.demo.transfers.AUDITOR_PAUSE_S", 0.1)
     cluster = AdminCluster()
     with serving(cluster) as do:
         yield FakePlayground(cluster, do)
@@ -123,7 +126,11 @@ def test_demo_passes_on_a_correct_cluster(playground: FakePlayground) -> None:
     assert figures["audits"] > 1
     assert figures["transfers_during_crash_s"]
     assert figures["audits_wrong"] == len(figures["transfers_without_success"]) == 0
-    assert {(row["operation"], row["consistency"]) for row in figures["latency"]} == {
+    assert (
+        text.index("while all nodes are healthy") < text.index("kill -9") < text.index("from the crash until")
+    )
+    rows = [*figures["latency_healthy"], *figures["latency_crash"]]
+    assert {(row["operation"], row["consistency"]) for row in rows} == {
         ("put", "strong"),
         ("get", "strong"),
         ("put", "eventual"),

@@ -24,6 +24,7 @@ def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     )
     monkeypatch.setattr("kvctl.demo.transfers.TELLER_PAUSE_S", 0.001)
     monkeypatch.setattr("kvctl.demo.transfers.AUDITOR_PAUSE_S", 0.001)
+    monkeypatch.setattr("kvctl.demo.transfers.RETRY_PAUSE_S", 0.001)
 
 
 def run_transfers(
