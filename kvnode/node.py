@@ -22,6 +22,7 @@ from kvnode.config.settings import Config
 from kvnode.environment import Environment
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_with, peers_in
 from kvnode.runtime.disk_stall import DiskStallCheck
+from kvnode.runtime.idleness import Idleness
 from kvnode.runtime.lifecycle import Lifecycle, OnClusterMap, OnTick, Subsystem
 from kvnode.runtime.shutdown import Shutdown
 from kvnode.shard.replica import Replica
@@ -82,7 +83,11 @@ class Node:
         self.peer_handler = wiring.build_peer_handler(
             core, self.storage, self.peers, self.serving, self.membership
         )
-        self.lifecycle: Lifecycle = Lifecycle(self._subsystems(), env.loop, self.storage.driver.fatal)
+        storage = self.storage
+        idleness = Idleness(storage.driver, storage.space, storage.flusher, self.peers.snapshots.is_receiving)
+        self.lifecycle: Lifecycle = Lifecycle(
+            self._subsystems(), env.loop, storage.driver.fatal, idleness.check
+        )
         logger.info(
             "recovered",
             records=recovered.records,
@@ -104,10 +109,10 @@ class Node:
             OnClusterMap(peers.headers.apply_cluster_map),
             peers.liveness,
             membership.addresses,
-            OnTick(storage.space.tick),
+            OnTick(storage.space.tick, ticks_while_idle=False),
             storage.catch_up,
             storage.sweeper,
-            OnTick(peers.snapshots.discard_abandoned),
+            OnTick(peers.snapshots.discard_abandoned, ticks_while_idle=False),
             storage.compaction,
             membership.controller,
             membership.split_restore,

@@ -267,7 +267,7 @@ def build_storage(
         sweeper=sweeper,
         compaction=Compaction(driver, env.disk, env.store, env.store_worker, space, flusher, sweeper, pacer),
         tombstone_retention=retention,
-        shard_gc=ShardGc(driver, retention, space, core.memory, prefetcher, env.store.corrupt_shards),
+        shard_gc=ShardGc(driver, retention, space, core.memory, prefetcher, env.store.corrupt_shards, ticks),
         clock_bound=ClockBoundWriter(core.clock, driver, event_log),
         status=NodeStatus(
             replica_set.serving,

@@ -416,6 +416,10 @@ class Snapshots:
             self._discard(incoming)
         return True
 
+    def is_receiving(self) -> bool:
+        """Return True if a snapshot is being received or installed."""
+        return bool(self._incoming)
+
     def discard_abandoned(self) -> None:
         """Delete the rows of the transfers that their senders have abandoned."""
         timeout = ABANDONED_AFTER if self.space.wants_inactive_bytes else STALLED_AFTER

@@ -46,6 +46,8 @@ class _Request(NamedTuple):
 class CatchUp(Subsystem):
     """Keeps the retained WAL segments within their budget, and reads entries for lagging followers."""
 
+    ticks_while_idle = False
+
     size_bytes_max: int
     driver: Driver
     wal: Wal

@@ -42,6 +42,8 @@ COMPACTION_SHARE = 0.25
 class Compaction(Subsystem):
     """Runs at most one compaction and one repack at a time, and keeps the last compaction's status."""
 
+    ticks_while_idle = False
+
     _driver: Driver
     _disk: Disk
     _store: Store

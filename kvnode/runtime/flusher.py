@@ -79,6 +79,8 @@ class NodeState(Protocol):
 class Flusher(Subsystem):
     """Runs one flush at a time. Snapshots take `lock` to exclude flushes."""
 
+    ticks_while_idle = False
+
     _driver: Driver
     _replicas: Mapping[Shard, Replica]
     _tables: Mapping[Shard, Table]

@@ -20,6 +20,9 @@ class Subsystem:
     part through an interpreted adapter.
     """
 
+    ticks_while_idle = True
+    """False if one tick a second is enough while the node's stored data is at rest (`runtime.idleness`)."""
+
     def start(self) -> None:
         """Begin to work. All subsystems have been constructed by now."""
 
@@ -40,7 +43,14 @@ class Subsystem:
 class OnTick(Subsystem):
     """An adapter that calls a function on every tick, and optionally another one when the node stops."""
 
-    def __init__(self, callback: Callable[[], None], on_stop: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self,
+        callback: Callable[[], None],
+        on_stop: Callable[[], None] = lambda: None,
+        *,
+        ticks_while_idle: bool = True,
+    ) -> None:
+        self.ticks_while_idle = ticks_while_idle
         self._callback = callback
         self._on_stop = on_stop
 
@@ -72,8 +82,15 @@ class Lifecycle:
         subsystems: Sequence[Subsystem],
         loop: asyncio.AbstractEventLoop,
         on_fatal: Callable[[BaseException], None],
+        is_idle: Callable[[], bool],
     ) -> None:
         self._subsystems = subsystems
+        self._ticking_while_idle = [
+            subsystem
+            for subsystem in subsystems
+            if subsystem.ticks_while_idle and type(subsystem).tick is not Subsystem.tick
+        ]
+        self._is_idle = is_idle
         self._loop = loop
         self._on_fatal = on_fatal
         self._ticker: asyncio.Task[None] | None = None
@@ -104,9 +121,11 @@ class Lifecycle:
         while True:
             await asyncio.sleep(TICK)
             self.ticks += 1
-            for subsystem in self._subsystems:
+            is_full_second = self.ticks % TICKS_PER_SECOND == 0
+            is_partial = self._is_idle() and not is_full_second
+            for subsystem in self._ticking_while_idle if is_partial else self._subsystems:
                 subsystem.tick()
-            if self.ticks % TICKS_PER_SECOND == 0:
+            if is_full_second:
                 for subsystem in self._subsystems:
                     subsystem.every_second()
 

@@ -49,6 +49,8 @@ class StepWaiter:
 class ShardGc(Subsystem):
     """Proposes garbage collection in the shards that this node leads."""
 
+    ticks_while_idle = False
+
     def __init__(
         self,
         driver: Driver,
@@ -57,6 +59,7 @@ class ShardGc(Subsystem):
         memory: MemoryBudget,
         prefetcher: Prefetcher,
         corrupt_shards: Container[Shard],
+        ticks: Callable[[], int],
     ) -> None:
         self._driver = driver
         self._retention = retention
@@ -65,7 +68,7 @@ class ShardGc(Subsystem):
         self._prefetcher = prefetcher
         self._corrupt_shards = corrupt_shards
         self._prefetches: dict[Shard, Prefetch] = {}
-        self._ticks = 0
+        self._ticks = ticks
         self._collecting: dict[Shard, None] = {}
         self._forgetting: dict[Shard, bool] = {}
         """True for the shards whose last proposal removes archived tombstones. More may be due."""
@@ -78,10 +81,9 @@ class ShardGc(Subsystem):
         """
         driver = self._driver
         space = self._space
-        self._ticks += 1
         self._trim_indexes()
         self._shrink_past_requests()
-        is_due = self._ticks % TICKS_PER_SECOND == 0 or space.wants_gc
+        is_due = self._ticks() % TICKS_PER_SECOND == 0 or space.wants_gc
         count_max = space.measured.rows_per_shard_max(limits.GC_TOMBSTONES_MAX)
         for shard, replica in driver.replicas.items():
             may_retry = is_due or shard not in self._corrupt_shards

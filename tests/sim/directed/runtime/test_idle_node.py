@@ -1,12 +1,15 @@
-"""Tests that a node releases disk space although a replica applies no entries (invariant 31)."""
+"""Tests that an idle node does little work, but still releases disk space (invariant 31)."""
 
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import patch
 
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient
 from kvnode.node import Node
+from kvnode.runtime.idleness import IDLE_AFTER_TICKS
+from kvnode.runtime.lifecycle import TICKS_PER_SECOND
 from kvnode.runtime.wal_replay import ALIVE_RECORD
 from kvnode.shard.pending_rows import LOCAL
 from kvnode.storage.records import NodeRecord
@@ -92,3 +95,35 @@ async def test_pending_rows_are_deleted_after_a_snapshot_has_sequenced_them(
     replica.awaits_repair = False
     await asyncio.sleep(cluster.config.storage.flush_interval_s + 1)
     assert not list(node.env.store.scan(0, LOCAL, LOCAL_END))
+
+
+async def count_ticks(cluster: SimulatedCluster, node: Node, ticks: int) -> tuple[int, int]:
+    """Return how often the flusher and the failure detector run within the node's next `ticks` ticks."""
+    flusher = node.storage.flusher
+    liveness = node.peers.liveness
+    with (
+        patch.object(flusher, "tick", wraps=flusher.tick) as housekeeping,
+        patch.object(liveness, "tick", wraps=liveness.tick) as detection,
+    ):
+        last = node.lifecycle.ticks + ticks
+        await cluster.until(lambda: node.lifecycle.ticks >= last, within=30)
+    return housekeeping.call_count, detection.call_count
+
+
+@on_simulated_cluster()
+async def test_idle_node_slows_its_housekeeping_but_not_its_failure_detector(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    node = cluster.node("n2")
+    await count_ticks(cluster, node, 2 * IDLE_AFTER_TICKS)
+    await node.storage.flusher.flush()
+    await count_ticks(cluster, node, 2 * IDLE_AFTER_TICKS)
+    assert await count_ticks(cluster, node, TICKS_PER_SECOND) == (1, TICKS_PER_SECOND)
+
+
+@on_simulated_cluster()
+async def test_write_ends_idleness_at_the_next_tick(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    node = cluster.node("n2")
+    await count_ticks(cluster, node, 2 * IDLE_AFTER_TICKS)
+    await cluster.stub("n2").Put(EVENTUAL_PUT, timeout=1)
+    assert await count_ticks(cluster, node, TICKS_PER_SECOND) == (TICKS_PER_SECOND, TICKS_PER_SECOND)
