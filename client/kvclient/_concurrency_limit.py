@@ -48,6 +48,8 @@ RECLAIM_S: Final = 1.0
 """The time after its deadline at which a permit counts as leaked."""
 HOT_KEY_PERMITS: Final = 16
 """A key is hot if this many permits need it. It is less than a third of `LIMIT_MIN`, a lane's share."""
+BUSY_PERMITS: Final = 64
+"""A leader is busy if this many permits of one kind are admitted, and its lane has over three quarters."""
 NO_DEADLINE: Final = math.inf
 
 
@@ -75,6 +77,7 @@ class Permit:
         "is_admitted",
         "is_backing_off",
         "is_done",
+        "is_leader_busy",
         "kind",
         "lane",
         "lock_keys",
@@ -98,6 +101,8 @@ class Permit:
         self.is_admitted = False
         self.concurrency = LIMIT_MAX
         """The number of admitted permits of this kind just after the admission of this one."""
+        self.is_leader_busy = False
+        """True if many operations of this kind were in flight at the admission, and most had its leader."""
         self.is_backing_off = False
         self.is_done = False
         self.future: Any = None
@@ -269,6 +274,7 @@ class AdaptiveLimit:
         permit.is_admitted = True
         self.in_flight += permit.size
         lane.in_flight += permit.size
+        permit.is_leader_busy = permit.concurrency >= BUSY_PERMITS and 4 * lane.in_flight > 3 * self.in_flight
 
     def _reclaim(self, now: float) -> None:
         """Release the permits that have leaked, because a signal handler raised before their release."""

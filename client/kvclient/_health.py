@@ -24,6 +24,8 @@ NEAR_S: Final = 0.0005
 """A node counts as equally near if its latency is at most that factor and this margin above the lowest."""
 NEAR_FOR_WRITES_S: Final = 0.003
 """The same margin for a write, which compares distances. It includes the zones of one region."""
+TRIAL_INTERVAL_S: Final = 1.0
+"""The interval at which one strong read measures a follower that is not known to be as near as the leader."""
 AVOID_S_MIN: Final = 0.1
 AVOID_S_MAX: Final = 2.0
 UNREACHABLE_S: Final = 5.0
@@ -45,6 +47,8 @@ class NodeHealth:
         "latency_s",
         "probe_at",
         "responded_at",
+        "spread_read_s",
+        "trial_at",
         "unreachable_error",
         "unreachable_since",
         "unreachable_until",
@@ -56,6 +60,10 @@ class NodeHealth:
         """The average latency of local reads. It is 0 until measured, so that a new node is tried."""
         self.distance_s = 0.0
         """The lowest recent latency, or 0. Unlike the average, it hardly depends on the load."""
+        self.spread_read_s = 0.0
+        """The latency of the latest strong read while the leader was busy, or 0 if that read failed."""
+        self.trial_at = 0.0
+        """The time at which a strong read may measure `spread_read_s` again."""
         self.failures = 0
         """The number of consecutive failures since the last successful operation."""
         self.probe_at = 0.0
@@ -122,6 +130,7 @@ class Health:
         self._rng = rng
         self._nodes: dict[str, NodeHealth] = {}
         self._due: dict[str, None] = {}
+        self._turn = 0
 
     def of(self, node: str) -> NodeHealth:
         """Return the node's record, and create it if necessary."""
@@ -192,6 +201,24 @@ class Health:
             return best
         is_as_near = self.of(preferred).latency_s <= NEAR_FACTOR * self.of(best).latency_s + NEAR_S
         return preferred if is_as_near else best
+
+    def spread(self, replicas: Sequence[str], leader: str, now: float) -> str:
+        """Return the replica whose turn it is to serve a strong read, or the leader in its place.
+
+        A follower takes its turns only while it answers about as fast as the busy leader. One that is far
+        away, lags or has lost its leader therefore delays one read per `TRIAL_INTERVAL_S`.
+        """
+        self._turn += 1
+        node = replicas[self._turn % len(replicas)]
+        if node == leader or not self.is_usable(node, now):
+            return leader
+        record = self.of(node)
+        if 0 < record.spread_read_s <= NEAR_FACTOR * self.of(leader).spread_read_s + NEAR_FOR_WRITES_S:
+            return node
+        if now < record.trial_at:
+            return leader
+        record.trial_at = now + TRIAL_INTERVAL_S
+        return node
 
     def next_to_probe(self, nodes: Sequence[str], avoid: str | None = None) -> str:
         """Return the node that is due for a probe first, but prefer those that accept connections.

@@ -89,6 +89,7 @@ class Call:
         "in_doubt",
         "is_blocked",
         "is_repeatable",
+        "is_spread",
         "key",
         "kind",
         "last_error",
@@ -137,6 +138,8 @@ class Call:
         """The nodes of the operation's shard. Together with `kind`, they select its lane (see `_lanes`)."""
         self.is_blocked = False
         """True if a node has reported that the operation must wait for a lock or for a lagging replica."""
+        self.is_spread = False
+        """True if this attempt of a strong read may go to a follower, because the leader is busy."""
         self.lock_keys: tuple[bytes, ...] = ()
         """The keys for whose locks the operation may wait without a report from the node."""
         self.continues_txn = False

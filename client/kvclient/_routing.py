@@ -128,7 +128,8 @@ class Router:
 
         In order of preference:
 
-        1. For a strong operation, the leader if it is known and usable.
+        1. For a strong operation, the leader if it is known and usable. While the leader is busy, strong
+           gets take turns among the equally near replicas, which ask it only for the read index.
         2. The nearest usable replica, which forwards the operation if necessary. The leader is preferred
            if it is as near, because it has seen every acknowledged strong write.
         3. The nearest usable node.
@@ -139,6 +140,8 @@ class Router:
             shard = shard_of(call.anchor, shard_map.shards)
             leader = shard_map.leaders[shard]
             if call.strong and leader is not None and leader != avoid and self.health.is_usable(leader, now):
+                if call.is_spread:
+                    return self.health.spread(shard_map.replicas[shard], leader, now)
                 return leader
             replica = self.health.nearest(shard_map.replicas[shard], now, avoid, leader, call.method.is_write)
             if replica is not None:

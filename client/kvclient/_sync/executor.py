@@ -97,6 +97,8 @@ class Executor:
             if _backend.DEFERS_ADMISSION or not self.limiter.try_acquire(permit):
                 self.limiter.acquire(permit)
             call.skips_queue = permit.concurrency <= self._unbatched_max
+            if permit.is_leader_busy:
+                call.is_spread = call.strong and call.method is GET and not call.continues_txn
             self._run_attempts(calls, self.pool, permit, is_batch=False)
             if isinstance(call.result, KvError):
                 raise call.result
@@ -270,6 +272,8 @@ class Executor:
         # The latency of an open transaction or a blocked call reflects contention, not the load of the node.
         if not (call.continues_txn or call.is_blocked):
             self.limiter.on_success(call.kind, started)
+        if call.is_spread:
+            self._router.health.of(call.node).spread_read_s = time.monotonic() - started
         method = call.method
         if method is TXN or method is TXN_READ_ONLY:
             for served in response.served:
@@ -296,6 +300,10 @@ class Executor:
         self, call: Call, error: KvError, started: float, permit: Permit | None, pool: ConnectionPool
     ) -> float | None:
         """Handle a failed attempt. Return the backoff in seconds, or set the final error and return None."""
+        if call.is_spread:
+            call.is_spread = False  # The leader serves the retry.
+            if error.reason != WOULD_BLOCK:
+                self._router.health.of(call.node).spread_read_s = 0.0
         if error.reason == WOULD_BLOCK and not call.is_blocked:
             call.is_blocked = True
             call.last_error = None  # The next attempt must not avoid this node.

@@ -8,6 +8,7 @@ import pytest
 
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
 from kvclient import errors
+from kvclient._health import TRIAL_INTERVAL_S
 from kvclient._requests import get_call, put_call
 from kvclient._routing import BALANCER_S, Router
 from kvclient.types import Consistency
@@ -247,3 +248,26 @@ def test_cluster_behind_a_balancer_is_unreachable_only_after_its_health_checks(
         for node in router.nodes:
             router.on_error(STRONG, node, error, now, 0.0)
         assert router.are_all_unreachable(now) == (now >= after_s)
+
+
+def spread_nodes(router: Router, now: float) -> list[str]:
+    """Return the sorted nodes of six strong gets for a busy leader."""
+    call = get_call("k", Consistency.STRONG, None)
+    call.is_spread = True
+    return sorted(router.node_for(call, now) for _ in range(6))
+
+
+def test_gets_for_a_busy_leader_take_turns_among_the_usable_replicas(router: Router) -> None:
+    for number in range(1, 5):
+        router.health.of(f"h:{number}").spread_read_s = 0.002
+    assert spread_nodes(router, 0.0) == ["h:1", "h:1", "h:2", "h:2", "h:3", "h:3"]
+    router.health.on_failure("h:2", 0.0)
+    assert spread_nodes(router, 0.0) == ["h:1", "h:1", "h:1", "h:1", "h:3", "h:3"]
+
+
+def test_slow_or_unmeasured_follower_gets_one_strong_get_per_interval(router: Router) -> None:
+    router.health.of("h:1").spread_read_s = 0.002
+    router.health.of("h:2").spread_read_s = 0.030
+    for now in (0.0, TRIAL_INTERVAL_S):
+        assert spread_nodes(router, now) == ["h:1", "h:1", "h:1", "h:1", "h:2", "h:3"]
+        assert spread_nodes(router, now) == ["h:1"] * 6
