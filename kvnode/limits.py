@@ -2,6 +2,9 @@
 
 Limits are part of the API. A request that exceeds one is rejected before anything is stored, with an error
 that names the limit and its value. The limits on which all replicas must agree are in `kvnode.rules`.
+
+A small cluster has one shard, so a limit per shard must suffice for a whole node (ADR 39). Admission control
+and `kvnode.memory_budget` bound the sum over a node's shards.
 """
 
 from typing import Final
@@ -89,7 +92,7 @@ TRANSACTION_WAITING_EVENTUAL_SIZE_BYTES_MAX = 16 * 1024 * 1024
 
 Above this size or the count above, the leader sequences no more eventual writes.
 """
-LOCK_WAITERS_PER_SHARD_MAX = 1_024
+LOCK_WAITERS_PER_SHARD_MAX = 8_192
 """The requests on one node that wait for locks of one shard. Exceeding this gives OVERLOADED."""
 RESERVATIONS_PER_KEY_MAX: Final = 4_096
 """The transactions that queue for a reservation on one key. Exceeding this gives OVERLOADED."""
@@ -139,12 +142,12 @@ MEMBER_NAME_SIZE_MAX: Final = 80
 """The length of a node's name together with the number of its data directory."""
 SESSION_TOKEN_SIZE_BYTES_MAX: Final = 64 * 1024
 
-PROPOSALS_PER_SHARD_MAX = 4_096
+PROPOSALS_PER_SHARD_MAX = 32_768
 """The strong writes of one shard that are proposed but not yet answered.
 
-At 10,000 writes per second this is 0.4 s of work. Exceeding it gives OVERLOADED.
+Exceeding it gives OVERLOADED. Admission control and the size of the log usually reject writes earlier.
 """
-READS_PER_SHARD_MAX = 16_384
+READS_PER_SHARD_MAX = 131_072
 """The strong reads of one shard that wait for a quorum round."""
 PENDING_EVENTUAL_PER_SHARD_MAX = 65_536
 """The eventual writes of one shard that are not in its log yet.
@@ -235,7 +238,7 @@ CLIENT_SESSIONS_SIZE_BYTES_MAX = 64 * 1024 * 1024
 OUTCOMES_SIZE_BYTES_MAX = 12 * 1024 * 1024
 """The memory of the outcomes of past transactions on a node, and also of those of past eventual writes."""
 EVENTUAL_BATCH_SIZE_BYTES_MAX: Final = 1024 * 1024
-SEQUENCED_WRITES_PER_SHARD_MAX = 8_192
+SEQUENCED_WRITES_PER_SHARD_MAX = 65_536
 """The number of recent eventual writes whose log index can still be queried.
 
 Older ones are reported as SETTLED.
@@ -304,7 +307,7 @@ LEASE_TTL_MS_MIN = 5_000
 """The shortest lease TTL. An election must fit between two renewals."""
 LEASE_TTL_MS_MAX = 86_400_000
 LEASE_TTL_MS_DEFAULT: Final = 15_000
-LEASES_PER_SHARD_MAX: Final = 200_000
+LEASES_PER_SHARD_MAX: Final = 1_600_000
 """The leases of one shard, which are all kept in memory. Beyond this, only `fits_reserve` admits a grant.
 
 Each write in flight counts as one lease, so a busy shard rejects grants slightly earlier.

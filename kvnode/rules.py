@@ -78,7 +78,7 @@ CLIENT_SESSIONS_PER_SHARD_MAX = 10_000
 CLIENT_SESSION_IDLE_MS_MAX: Final = 30 * 60 * 1000
 """The idle time after which a client session expires, measured by the timestamps of the shard's log entries.
 """
-CLIENT_RESULTS_PER_SESSION_MAX = 4_096
+CLIENT_RESULTS_PER_SESSION_MAX = 32_768
 """The unacknowledged write results kept per client and shard. It exceeds what a client has in flight."""
 CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX = 4 * 1024 * 1024
 """The total size of the results kept per client and shard. The largest transaction response fits in it."""
@@ -97,8 +97,13 @@ EVICTIONS_PER_ENTRY_MAX: Final = 2_000
 
 # ---- transactions ------------------------------------------------------------------------------------------
 
-TRANSACTION_RESULTS_SIZE_BYTES_MAX = 2 * 1024 * 1024
-"""The read results of one branch from one shard. The results of both branches must fit in a peer message."""
+TRANSACTION_RESULTS_SIZE_BYTES_MAX = 3584 * 1024
+"""The read results of one branch from one shard, which may fill the whole response.
+
+The results of both branches must fit in a peer message.
+"""
+TRANSACTION_RANGE_SIZE_BYTES_MAX: Final = 1024 * 1024
+"""The size at which a shard ends the page of a range in a transaction."""
 TRANSACTIONS_PREPARED_PER_SHARD_MAX = 1_024
 TRANSACTIONS_PREPARED_SIZE_BYTES_MAX = 16 * 1024 * 1024
 """The staged writes of all prepared transactions of a shard.

@@ -133,6 +133,8 @@ class _Session:
         self.large_bytes = 0
         """The part of `size_bytes` that is in rows of their own."""
         self.results: dict[int, _Kept] = {}
+        self.lowest = 0
+        """A lower bound of the sequence numbers in `results`."""
         self.keys_digests: dict[int, int] = {}
         """The `RequestId.keys_digest` of each result that has one."""
 
@@ -293,6 +295,8 @@ class ClientSessions:
             self._table.put(session.response_key(sequence), result.response)
             result = _LargeResponse(len(result.response))
         session.results[sequence] = result
+        if sequence < session.lowest:
+            session.lowest = sequence
         if keys_digest:
             session.keys_digests[sequence] = keys_digest
         self._count(session, result, 1)
@@ -347,8 +351,15 @@ class ClientSessions:
 
     def _forget_up_to(self, session: _Session, sequence: int) -> None:
         session.forgotten = max(session.forgotten, sequence)
-        for old in [number for number in session.results if number <= session.forgotten]:
+        results = session.results
+        # A busy client acknowledges a few of its many results with each write, which must not scan them all.
+        if session.forgotten - session.lowest < len(results):
+            numbers = [number for number in range(session.lowest, session.forgotten + 1) if number in results]
+        else:
+            numbers = [number for number in results if number <= session.forgotten]
+        for old in numbers:
             self._remove(session, old)
+        session.lowest = session.forgotten + 1
 
     def _forget_lowest(self, session: _Session) -> None:
         # Evict an eighth at once, so that a full session does not need a sort for every write.

@@ -407,14 +407,15 @@ class ReadSet:
     def _range(self, request: RangeRequest) -> RangeResponse:
         response = RangeResponse()
         limit = request.limit or rules.RANGE_LIMIT_DEFAULT
+        # A page takes at most half of the part's size limit, so that one range alone does not exceed it.
+        size_max = min(rules.TRANSACTION_RANGE_SIZE_BYTES_MAX, rules.TRANSACTION_RESULTS_SIZE_BYTES_MAX // 2)
         size = 0
         last = b""
         self._record_read(request.prefix, None)
         page = Budget(self._rows.meter, rules.STEP_WORK_MAX)
         for key, version in self._rows.scan(*prefix_interval(request.prefix)):
             value = version.value if version.value is not None and not request.keys_only else b""
-            # End the page at half of the part's size limit, so that one range alone does not exceed it.
-            large = size > 0 and 2 * (size + len(key) + len(value)) > rules.TRANSACTION_RESULTS_SIZE_BYTES_MAX
+            large = size > 0 and size + len(key) + len(value) > size_max
             self._check_budget()
             if len(last) and (len(response.items) == limit or large or page.left < 0):
                 response.next_page_token = last

@@ -54,8 +54,9 @@ OPEN_TIMEOUT: Seconds = 2.5
 
 It allows for an election, and lets the client receive the error before it considers the node dead.
 """
-OPENING_PER_SHARD_MAX = 32
-"""The number of watches per shard that may be opening at once, since each may call the leader."""
+OPENING_MAX = 256
+OPENING_PER_SHARD_MIN = 32
+"""The watches that may be opening at once, since each may call the leader. The shards have equal shares."""
 EVICTION_STEPS = 32
 """Events are evicted in steps of this fraction of the limit, because each eviction moves all the others."""
 
@@ -103,7 +104,7 @@ class WatchManager(Subsystem):
         self._context = contextvars.copy_context()
         self._tasks = BackgroundTasks(self.loop, self.driver.fatal)
         self._open_slots: dict[Shard, asyncio.Semaphore] = defaultdict(
-            lambda: asyncio.Semaphore(OPENING_PER_SHARD_MAX)
+            lambda: asyncio.Semaphore(max(OPENING_PER_SHARD_MIN, OPENING_MAX // self.shard_map.shards))
         )
         self._feeds = WatchMultiplexer(self.transport.watch, self._other_replicas, self.loop.time, self.rng)
 

@@ -42,7 +42,7 @@ _LOCK_ATTEMPTS = 6
 """Together, the attempts outlast the 15 s for which a dead worker keeps the lock."""
 _RENEWAL_KEYS_MAX = 128
 _RENEWAL_SIZE_BYTES_MAX = 16_000
-"""The largest key and value that are renewed with others. A transaction changes the TTL of at most 2 MiB."""
+"""The largest key and value that are renewed with others. One transaction renews at most 3.5 MiB."""
 _DATA = b"="
 """Precedes each value under data/, which distinguishes it from the manifest of a large value."""
 

@@ -15,7 +15,7 @@ client that replaces or deletes a manifest does so at once. In case it crashes f
 examines a few random uploads. Deleting a value writes no key, so it works when the store is full.
 
 The chunks of a value with a TTL expire shortly after its manifest. Their TTL never changes, because a
-transaction changes the TTL of at most 2 MiB, and concurrent changes of single chunks could end them early.
+transaction changes the TTL of at most 3.5 MiB, and concurrent changes of single chunks could end them early.
 
 The functions are generators, so that one implementation serves both clients. They yield the return value of
 each call of the client, and `run` or `run_async` sends back the call's result.

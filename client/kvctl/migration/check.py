@@ -28,7 +28,7 @@ from kvctl.migration.users import CopiedRules, copy_rules, list_rules, read_rule
 from kvctl.remote.admin import Admin
 from kvctl.remote.keyspaces import KeyspaceClient
 
-LEASES_MAX = 200_000
+LEASES_MAX = 1_600_000
 USERS_MAX = 1_000
 RULES_SIZE_BYTES_MAX = 256 * 1024
 """The three limits above are those of the nodes."""
