@@ -179,7 +179,7 @@ class Kvnode(System):
     Args:
         python: The command that starts the nodes' interpreter.
         nodes: The number of nodes.
-        shards: The number of shards.
+        shards: The number of shards. By default, it is the number that kvnode chooses.
         settings: The settings that differ from the defaults.
         transport: The value of `node.transport`, or None for the default.
         tls_prefix: If this is set, the cluster uses mutual TLS, and the client is a user whose role may read
@@ -207,7 +207,7 @@ class Kvnode(System):
         self,
         python: Sequence[str],
         nodes: int = 3,
-        shards: int = 8,
+        shards: int | None = None,
         *,
         settings: Mapping[str, Any] | None = None,
         transport: str | None = None,

@@ -92,7 +92,9 @@ def photograph_console(directory: Path, browser_path: str) -> dict[str, bytes]:
     """
     settings = {"tracing.sample_ratio": 0.05}
     with (
-        Playground.create(directory / PLAYGROUND, 3, free_base_port(3), settings=settings) as playground,
+        Playground.create(
+            directory / PLAYGROUND, 3, free_base_port(3), shards=8, settings=settings
+        ) as playground,
         running_console("--dir", playground.directory) as console,
         sync_playwright() as playwright,
         playwright.chromium.launch(executable_path=browser_path) as browser,

@@ -52,6 +52,19 @@ def shard_of(key: bytes, shards: int) -> int:
     return xxhash.xxh3_64_intdigest(hashed_part(key)) % shards
 
 
+def automatic_shards(members: int, replication_factor: int) -> int:
+    """Choose the number of shards of a new cluster whose configuration does not set it (ADR 39).
+
+    Args:
+        members: The number of nodes that create the cluster.
+        replication_factor: The number of replicas of each shard.
+
+    Returns:
+        1 if every node holds all data, because more shards would add no capacity. Otherwise two per node.
+    """
+    return 1 if members <= replication_factor else 2 * members
+
+
 def shards_of_prefix(prefix: bytes, shards: int) -> list[int]:
     """Find the shards that can hold keys with a prefix.
 

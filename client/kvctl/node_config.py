@@ -19,7 +19,8 @@ def render_config(
     """Return a node's configuration as TOML, for `kvnode run --config`.
 
     `members` maps names to addresses and includes this node. `home` is an absolute directory for the node's
-    credentials and data. Without it, the paths are those that the systemd unit expects.
+    credentials and data. Without it, the paths are those that the systemd unit expects. If `shards` is
+    0, the file does not set it, and the nodes choose the number.
     """
     from kvcommon.addresses import is_loopback
 
@@ -43,7 +44,7 @@ def render_config(
         *(("[security]", security, "") if has_tls or not is_loopback(members[name]) else ()),
         "[cluster]",
         f"id = {json.dumps(cluster_id)}",
-        f"shards = {shards}",
+        *([f"shards = {shards}"] if shards else []),
         "",
         "[cluster.members]",
         *(f"{json.dumps(member)} = {json.dumps(address)}" for member, address in members.items()),

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 TIMEOUT_S = 60.0
 """The time limit of each operation on a cluster. It is generous, because test machines are often busy."""
 RETRY_INTERVAL_S = 0.05
+SHARDS = 8
+"""Several shards expose an application that relies on an order across keys without a common `{tag}`."""
 SETTINGS = {
     "faults.enabled": True,
     "storage.ballast_size_bytes": 0,
@@ -236,7 +238,7 @@ def run_cluster(
         command = [sys.executable, "-m", "kvtesting._launcher", str(owner_pid), directory, "{config}"]
         with _as_cluster_error():
             playground = Playground.create(
-                directory, nodes, port, settings=settings, command=command, etcd=etcd
+                directory, nodes, port, shards=SHARDS, settings=settings, command=command, etcd=etcd
             )
         cleanup.callback(playground.kill_all, playground.names)
         cluster = Cluster(playground)

@@ -117,7 +117,7 @@ def restore(
     The cluster map is written last, so that no node can start on the remains of a failed restore.
     """
     me = cluster_map.members[0]
-    shards = range(config.cluster.shards)
+    shards = range(len(cluster_map.shards))
     check_new_directory(disk.usage(), layout_of(config.storage, 0), str(config.node.data_dir))
     data_format.upgrade_to(disk, cluster_map.level)
     wal = Wal(disk, config.storage.segment_size_bytes)

@@ -25,6 +25,7 @@ from pydantic import (
 )
 
 from kvcommon.addresses import host_and_port, is_loopback
+from kvcommon.hashing import automatic_shards
 from kvnode.config.fields import (
     GIB,
     KIB,
@@ -170,11 +171,12 @@ class Cluster(Section):
 
     id: Name
     """The cluster's unique id, chosen when it is created. A node rejects peers that have a different id."""
-    shards: int = Field(default=8, ge=1, le=SHARDS_MAX)
-    """The number of shards.
+    shards: int = Field(default=0, ge=0, le=SHARDS_MAX)
+    """The number of shards in a new or restored cluster. An existing cluster keeps its number.
 
-    It cannot be changed after the cluster is created. Each shard has its own leader, so shards >= 2 * nodes
-    spreads the writes evenly. Each shard is a Raft group, which costs memory and 30 bytes in every heartbeat.
+    0 means one shard if there are at most `replication_factor` members, and otherwise two for each member.
+    If the cluster will grow beyond `replication_factor` nodes, set it to twice the planned number of nodes.
+    Each shard has its own leader, but a transaction across shards needs two-phase commit.
     """
     replication_factor: int = Field(default=3, ge=1, le=ACKS_MAX)
     """The number of replicas of each shard in a new cluster.
@@ -194,6 +196,15 @@ class Cluster(Section):
     An empty node contacts them in addition to `members`. The members bootstrap a cluster only if these nodes
     also respond and are empty, because they may hold the data of a cluster whose first members lost theirs.
     """
+
+    @property
+    def initial_shards(self) -> int:
+        """The number of shards with which these settings create a cluster. Its map has the actual number."""
+        return self.shards or automatic_shards(len(self.members), self.replication_factor)
+
+    def is_shards_ignored(self, actual_shards: int) -> bool:
+        """Return True if `shards` is set, but the existing cluster has another number."""
+        return self.shards not in (0, actual_shards)
 
     @property
     def addresses(self) -> dict[str, str]:
@@ -695,10 +706,12 @@ class Config(Section):
         return self.etcd.advertise.get(keyspace, f"{host}:{port}")
 
     def summary(self) -> str:
-        """Return a line such as "node n1 of cluster orders, 3 members, 8 shards"."""
+        """Return a line such as "node n1 of cluster orders, 3 members, 1 shard if the cluster is new"."""
         count = len(self.cluster.members)
         members = f"{count} member{'s' if count > 1 else ''}"
-        return f"node {self.node.name} of cluster {self.cluster.id}, {members}, {self.cluster.shards} shards"
+        count = self.cluster.initial_shards
+        shards = f"{count} shard{'s' if count > 1 else ''} if the cluster is new"
+        return f"node {self.node.name} of cluster {self.cluster.id}, {members}, {shards}"
 
     def to_toml(self, origins: ConfigSources | None = None) -> str:
         """Return the configuration as TOML that `load` accepts. With `origins`, comments name the sources."""

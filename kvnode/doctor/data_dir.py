@@ -14,6 +14,7 @@ from contextlib import closing
 from kvnode.doctor.finding import Finding, format_size, ok, problem_from_error, skipped, warning
 from kvnode.doctor.membership import check_can_join, check_member_addresses, check_seed_addresses, members_of
 from kvnode.doctor.probe import ProbeResult
+from kvnode.doctor.settings import ignored_shards
 from kvnode.doctor.target import Target, lock_holder
 from kvnode.errors import KvnodeError, StaleDataDir, UnknownFormat
 from kvnode.runtime.wal_replay import Recovered, replay
@@ -125,7 +126,7 @@ def _check_identity(target: Target, recovered: Recovered) -> Finding:
     if identity is None:
         return skipped(IDENTITY, "the part of the WAL that was read contains no node identity")
     try:
-        identity.expect(config.cluster.id, config.node.name, config.cluster.shards, target.path)
+        identity.expect(config.cluster.id, config.node.name, target.path)
         if recovered.cluster_map is not None:
             recovered.standing.check(recovered.cluster_map.history)
     except StaleDataDir as error:
@@ -135,6 +136,8 @@ def _check_identity(target: Target, recovered: Recovered) -> Finding:
     cluster = f"cluster {identity.cluster_id}"
     if not identity.node:
         return ok(IDENTITY, f"node {config.node.name}, which has not joined {cluster} yet")
+    if config.cluster.is_shards_ignored(identity.shards):
+        return ignored_shards(IDENTITY, config, identity.shards)
     return ok(IDENTITY, f"node {identity.node} of {cluster}, incarnation {identity.incarnation}")
 
 
@@ -160,7 +163,7 @@ def _check_store(target: Target, recovered: Recovered) -> Finding:
     config = target.config
     path = os.path.join(target.path, STORE_NAME)
     with closing(LmdbStore(path, config.storage.store_size_bytes_max, is_read_only=True)) as store:
-        for shard in range(config.cluster.shards):
+        for shard in range(recovered.identity.shards if recovered.identity else 0):
             flushed = StateMachine.position(store.get(shard, META))
             recovered.shard(shard).log(
                 shard, flushed.index, flushed.term, config.replication.entries_retained

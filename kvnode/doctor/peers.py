@@ -16,6 +16,7 @@ from kvnode.config.settings import Config
 from kvnode.doctor.certificates import credentials_of
 from kvnode.doctor.finding import Finding, ok, problem, skipped, warning
 from kvnode.doctor.probe import ProbeFailure, ProbeOutcome, ProbeResult, probe_node
+from kvnode.doctor.settings import ignored_shards
 
 CLOCKS = "clocks of peers"
 
@@ -92,15 +93,12 @@ def assess_peer(config: Config, name: str, answer: ProbeOutcome) -> Finding:
         return problem(title, found, advice)
     if answer.name != name:
         return problem(title, f"{where}the node there is {answer.name}, not {name}", f"Correct {setting}")
-    if answer.shards != config.cluster.shards:
-        found = (
-            f"{where}the cluster has {answer.shards} shards, but cluster.shards is {config.cluster.shards}"
-        )
-        return problem(title, found, f"Set cluster.shards to {answer.shards} on this node")
     what = f"{where}kvnode {answer.version}, round trip {answer.round_trip * 1000:.1f} ms"
     if answer.version.startswith("0.1."):
         advice = f"Install the release that the peer runs. To upgrade the cluster, see {UPGRADE_GUIDE}"
         return problem(title, f"{what}; it cannot form a cluster with {__version__}", advice)
+    if config.cluster.is_shards_ignored(answer.shards):
+        return ignored_shards(title, config, answer.shards, where)
     if answer.version != __version__:
         advice = "Different releases work together during a rolling upgrade"
         return ok(title, f"{what}; this host has {__version__}", advice)

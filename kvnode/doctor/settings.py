@@ -10,6 +10,7 @@ import os
 from collections.abc import Iterator
 
 from kvcommon.addresses import is_loopback
+from kvcommon.hashing import automatic_shards
 from kvnode.config.settings import WILDCARD_HOSTS, Config
 from kvnode.config.sources import ConfigError
 from kvnode.doctor.finding import Finding, ok, problem, warning
@@ -33,6 +34,14 @@ def check_settings(config: Config, source: str) -> list[Finding]:
     """Return a summary of the configuration, and a finding for each questionable setting."""
     summary = ok(NAME, f"{source or 'the settings'}: {config.summary()}")
     return [summary, *_redundancy(config), *_addresses(config), *_switches(config)]
+
+
+def ignored_shards(name: str, config: Config, actual_shards: int, where: str = "") -> Finding:
+    """Return the warning that `cluster.shards` differs from the number of shards of the existing cluster."""
+    found = f"{where}cluster.shards is {config.cluster.shards}, but the cluster has {actual_shards}"
+    return warning(
+        name, found, "Remove cluster.shards: it applies only when a cluster is created or restored"
+    )
 
 
 def check_readable(target: Target) -> list[Finding]:
@@ -75,12 +84,13 @@ def _redundancy(config: Config) -> Iterator[Finding]:
         )
         better = more if more <= members else fewer
         yield warning(NAME, found, f"Set it to {better} {_CHANGE_REPLICATION_FACTOR.format(better)}")
-    if members > 1 and cluster.shards < 2 * members:
+    advised = automatic_shards(members, cluster.replication_factor)
+    if cluster.initial_shards < advised:
         found = (
             f"cluster.shards is {cluster.shards} for {members} nodes: that is too few to spread the writes "
             "evenly"
         )
-        advice = f"Set it to {2 * members} or more before the first start; it cannot be changed later"
+        advice = f"Set it to {advised} or more before the first start; it cannot be changed later"
         yield warning(NAME, found, advice)
 
 

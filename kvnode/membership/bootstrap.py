@@ -48,7 +48,8 @@ def bootstrap_settings(config: Config) -> str:
     members = ", ".join(f"{name}={address}" for name, address in sorted(cluster.members.items()))
     if cluster.seeds:  # Only one member bootstraps, so it must know every seed that could prevent that.
         members += f"; seeds {', '.join(sorted(cluster.seeds))}"
-    return f"members {members}; {cluster.shards} shards; replication factor {cluster.replication_factor}"
+    shards = cluster.initial_shards
+    return f"members {members}; {shards} shards; replication factor {cluster.replication_factor}"
 
 
 def single_node_map(config: Config, uid: str, generation_id: int) -> ClusterMap:
@@ -62,7 +63,11 @@ def _initial_map(
     members = {config.node.name: InitialMember(config.node.advertise, uid, config.node.zone), **others}
     cluster = config.cluster
     return initial_map(
-        members, cluster.shards, cluster.replication_factor, generation_id, cluster_version.MAX_SUPPORTED
+        members,
+        cluster.initial_shards,
+        cluster.replication_factor,
+        generation_id,
+        cluster_version.MAX_SUPPORTED,
     )
 
 
@@ -106,7 +111,7 @@ class Bootstrapper:
         """Wait for a cluster map that lists this data directory, and return it.
 
         Raises:
-            WrongCluster: The cluster's version or number of shards is incompatible with this node.
+            WrongCluster: The cluster's version is incompatible with this node.
         """
         began = self.loop.time()
         interval = POLL_INTERVAL
@@ -213,11 +218,6 @@ class Bootstrapper:
                     f"To add it, run: kvctl node add {self._name}={self.config.node.advertise}"
                 )
             return None
-        if len(latest.shards) != self.config.cluster.shards:
-            raise WrongCluster(
-                f"the cluster has {len(latest.shards)} shards, but {self._name} is configured for "
-                f"{self.config.cluster.shards}: set cluster.shards = {len(latest.shards)}"
-            )
         return latest
 
     def _bootstrap(self, replies: dict[NodeName, members_pb2.JoinResponse]) -> ClusterMap:

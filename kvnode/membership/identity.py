@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import structlog
+
 from kvnode.config.settings import Config
 from kvnode.errors import UnusableDirectory
 from kvnode.membership.bootstrap import NoCluster
@@ -14,6 +16,8 @@ from kvnode.storage import data_format
 from kvnode.storage.disk import Disk
 from kvnode.storage.records import NodeRecord
 from kvnode.storage.wal import Wal
+
+logger = structlog.get_logger(__name__)
 
 
 def load_cluster_map(
@@ -36,9 +40,9 @@ def load_cluster_map(
     """
     stored = recovered.identity
     if stored is None:
-        stored = recovered.identity = Identity(config.cluster.id, "", new_uid(), 0, config.cluster.shards)
+        stored = recovered.identity = Identity(config.cluster.id, "", new_uid(), 0, 0)
         wal.write([NodeRecord(IDENTITY_RECORD, stored.encode())])
-    stored.expect(config.cluster.id, config.node.name, config.cluster.shards, str(config.node.data_dir))
+    stored.expect(config.cluster.id, config.node.name, str(config.node.data_dir))
     if recovered.cluster_map is not None:
         recovered.standing.check(recovered.cluster_map.history)
         data_format.upgrade_to(disk, data_format.VERSION)  # The digest may be lost, or may not have fit.
@@ -61,11 +65,18 @@ def next_incarnation(
     """Persist and return the identity of the node's next incarnation. `boot_id` is 63 random bits."""
     stored = recovered.identity
     assert stored is not None
+    shards = len(cluster_map.shards)
+    if config.cluster.is_shards_ignored(shards):
+        logger.warning(
+            "cluster.shards is ignored, because it applies only to a new cluster; remove the setting",
+            configured=config.cluster.shards,
+            actual=shards,
+        )
     if not stored.node:
         member = member_with(cluster_map, stored.uid)
         stored = stored._replace(node=member.name if member is not None else config.node.name)
     identity = stored._replace(
-        incarnation=stored.incarnation + 1, marks=(*stored.marks, boot_id)[-BOOT_IDS_MAX:]
+        incarnation=stored.incarnation + 1, shards=shards, marks=(*stored.marks, boot_id)[-BOOT_IDS_MAX:]
     )
     wal.write([NodeRecord(IDENTITY_RECORD, identity.encode())])
     return identity

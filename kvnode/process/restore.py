@@ -243,9 +243,10 @@ def _open_data_dir(path: str, stack: ExitStack) -> SurvivingDataDir:
         )
     store = LmdbStore(os.path.join(path, STORE_NAME), MIB, is_read_only=True, may_lack_sides=True)
     stack.callback(store.close)
-    losses += guess_sides(store, recovered.identity.shards, path)
+    shards = len(recovered.cluster_map.shards)
+    losses += guess_sides(store, shards, path)
     skipped = store.skip_corrupt_rows()
-    for shard in range(recovered.identity.shards):
+    for shard in range(shards):
         with store.snapshot(shard) as rows:
             deque(rows, maxlen=0)
     return SurvivingDataDir(recovered.identity, recovered.cluster_map, recovered, store, skipped, losses)

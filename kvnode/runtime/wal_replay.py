@@ -74,15 +74,15 @@ class Identity(NamedTuple):
     uid: str
     incarnation: int
     shards: int
+    """The number of shards in the cluster map, or 0 if the node has not joined a cluster yet."""
     marks: tuple[int, ...] = ()
     """The boot ids of the latest starts. See `runtime.incarnations`."""
 
-    def expect(self, cluster_id: str, node: str, shards: int, where: str) -> None:
+    def expect(self, cluster_id: str, node: str, where: str) -> None:
         """Raise `WrongCluster` if the configuration does not match the data directory at `where`."""
         for what, stored, wanted in (
             ("cluster", self.cluster_id, cluster_id),
             ("node", node_of(self.node) or node, node),
-            ("shard count", self.shards, shards),
         ):
             if stored != wanted:
                 raise WrongCluster(

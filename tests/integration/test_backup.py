@@ -73,7 +73,7 @@ async def test_backup_under_load_restores_to_different_shard_count_and_replicate
         new.down()
 
 
-@pytest.mark.parametrize("shards", [2, 5])
+@pytest.mark.parametrize("shards", [2, 1])
 async def test_existing_client_misses_no_changes_after_restore(tmp_path: Path, shards: int) -> None:
     """Revisions, timestamps and fencing tokens keep increasing, even if the same file is restored twice.
 
@@ -119,7 +119,7 @@ async def test_existing_client_misses_no_changes_after_restore(tmp_path: Path, s
                     with (
                         nullcontext()
                         if shards == 2
-                        else pytest.raises(errors.SessionInvalid, match="5 shards instead of 2")
+                        else pytest.raises(errors.SessionInvalid, match="1 shards instead of 2")
                     ):
                         await mirror.wait_for(lambda keys=missing: set(mirror) == keys, 30)
                         assert mirror["k/a"].text == "saved"

@@ -151,9 +151,8 @@ async def test_restart_after_flushes_and_wal_truncation_loses_nothing(cluster: P
             lambda cluster: ("--node.name", "n2", "--node.listen", cluster.node("n2").address),
             "was created with node",
         ),
-        (lambda cluster: ("--cluster.shards", "16"), "was created with shard count"),
     ],
-    ids=["another cluster", "another node", "other shards"],
+    ids=["another cluster", "another node"],
 )
 def test_foreign_data_directory_is_rejected_at_startup(
     cluster: Playground, flags: Callable[[Playground], tuple[str, ...]], words: str

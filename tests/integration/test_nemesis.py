@@ -33,7 +33,7 @@ async def test_short_nemesis_run_passes_and_checker_detects_falsified_read(tmp_p
 
 
 async def test_series_of_kills_reaches_its_count_and_checker_detects_lost_write(tmp_path: Path) -> None:
-    history, failures = await run(Plan(0, "kills", tmp_path, faults=(), workloads=["set"], kills=5))
+    history, failures = await run(Plan(0, "kills", tmp_path, shards=1, faults=(), workloads=["set"], kills=5))
     assert not failures, "\n".join(map(str, failures))
     assert killed_processes(history) >= 5
     assert faults(history)["kill-all"]

@@ -159,6 +159,20 @@ def test_build_with_a_changed_rule_cannot_open_a_data_directory() -> None:
         assert "this build applies its entries by other rules" in refused.value.log_tail
 
 
+def test_cluster_of_one_shard_keeps_its_data_and_ignores_the_setting_after_an_upgrade() -> None:
+    """The next release starts with another `cluster.shards`, as if its default had changed."""
+    with start_cluster(1, shards=1) as cluster:
+        with harness.connect_sync(cluster) as kv:
+            written = kv.put("key", "value")
+        cluster.kill("n1")
+        _start(cluster, "n1", [*builds.NEXT_RELEASE, "--cluster.shards", "8"])
+        harness.await_log(cluster, "n1", "cluster.shards is ignored")
+        assert f"version is now {MAX_SUPPORTED + 1}" in kvctl(cluster, "node", "finish-upgrade")
+        with harness.connect_sync(cluster) as kv:
+            assert kv.put("key", "other", if_revision=written.revision).served.shard == 0
+        assert len(harness.statuses(cluster)["n1"].shards) == 1
+
+
 def test_member_with_a_changed_rule_gets_no_entry() -> None:
     """The node has lost its FORMAT file, so only its peers can notice that its build differs."""
     with start_cluster(settings=STABLE_LEADERS) as cluster, harness.connect_sync(cluster) as kv:

@@ -14,6 +14,7 @@ import pytest
 import yaml
 from pyrage.x25519 import Identity
 
+from kvcommon.hashing import automatic_shards
 from kvcommon.keyspaces import REQUEST_SIZE_BYTES_CEILING, TXN_OPERATIONS_CEILING
 from kvctl.cli.errors import ExitCode
 from kvnode import __version__
@@ -144,6 +145,16 @@ def test_values_of_config_become_valid_settings() -> None:
     assert list(config.cluster.members) == ["orders-kvnode-0", "orders-kvnode-1", "orders-kvnode-2"]
     assert config.etcd.listen == {"shop": "0.0.0.0:2379", "k8s": "0.0.0.0:2380", "eu.west": "[::]:2381"}
     assert config.etcd.access == {"k8s": "any-certificate"}
+
+
+@pytest.mark.parametrize(("replicas", "factor", "shards"), [(3, 3, 0), (5, 5, 0), (6, 3, 0), (3, 3, 32)])
+def test_number_of_shards_is_the_one_that_the_nodes_would_choose(
+    replicas: int, factor: int, shards: int
+) -> None:
+    values = {"replicas": replicas, "cluster": {"replicationFactor": factor, "shards": shards}}
+    config_map = next(item for item in render(values, "ConfigMap") if "wait.sh" in item["data"])
+    tree = tomllib.loads(config_map["data"]["kvnode.toml"])
+    assert tree["cluster"]["shards"] == (shards or automatic_shards(replicas, factor))
 
 
 def test_any_nested_value_of_config_survives_the_conversion_to_toml() -> None:
@@ -321,6 +332,10 @@ def test_missing_secret_of_a_job_fails_the_upgrade_or_the_restore(workstation: W
 
 def test_upgrade_cannot_change_a_fixed_value(workstation: Workstation) -> None:
     workstation.run("helm install orders deploy/helm/kvnode")
+    automatic = workstation.run(
+        "helm upgrade orders deploy/helm/kvnode --dry-run=server --set cluster.shards=0"
+    )
+    assert "shards = 4" in automatic
     for value in ("cluster.id=other", "cluster.shards=16", "tls.mode=none", "persistence.size=1Ti"):
         output = workstation.fail(f"helm upgrade orders deploy/helm/kvnode --set {value}")
         assert f"{value.partition('=')[0]} cannot change" in output

@@ -18,7 +18,7 @@ from tests.kubernetes.control_plane import CHART, TIMEOUT_S, ControlPlane, Objec
 SMALL = {
     # Without the delay, only the readiness probe holds a rolling update.
     "minReadySeconds: 10": "minReadySeconds: 0",
-    "shards: 8": "shards: 4",
+    "shards: 0": "shards: 4",
     "mode: required": "mode: preferred",
     'cpu: "1"': "cpu: 250m",
     "memory: 1Gi": "memory: 256Mi",

@@ -317,7 +317,7 @@ def _arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
         help="the seed for the nemesis and the clients; default: random",
     )
     parser.add_argument("--nodes", type=int, default=3, choices=range(3, NODES_MAX + 1))
-    parser.add_argument("--shards", type=int, default=4)
+    parser.add_argument("--shards", type=int, help="default: 1 for a quarter of the seeds, and otherwise 4")
     kinds = _names(list(FAULTS), "fault")
     parser.add_argument(
         "--faults",
@@ -371,14 +371,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
         seed,
         directory,
         given.nodes,
-        given.shards,
+        given.shards or random.Random(f"{seed}/shards").choice((1, 4, 4, 4)),
         given.faults,
         given.workloads,
         kills=given.kills,
         partition_s=given.partition_minutes * 60,
     )
     length = f"{given.kills} kills" if given.kills else f"{given.minutes:g} minutes"
-    print(f"seed {seed}: {given.nodes} nodes, {given.shards} shards, {length}; files: {directory}")
+    print(f"seed {seed}: {given.nodes} nodes, {plan.shards} shards, {length}; files: {directory}")
     print("operations per workload: completed / failed / unknown", flush=True)
     history, failures = asyncio.run(_until_signal(plan))
     locations = f"history: {plan.history_path}"

@@ -20,5 +20,9 @@ def bootstrap_map(config: Config, names: Collection[str] = ()) -> ClusterMap:
     members = {name: address for name, address in cluster.members.items() if not names or name in names}
     initial_members = {name: InitialMember(address, f"{name}-disk1") for name, address in members.items()}
     return initial_map(
-        initial_members, cluster.shards, cluster.replication_factor, GENERATION, cluster_version.MAX_SUPPORTED
+        initial_members,
+        cluster.initial_shards,
+        cluster.replication_factor,
+        GENERATION,
+        cluster_version.MAX_SUPPORTED,
     )

@@ -52,6 +52,7 @@ class Deployment:
             "node.listen": f'"{members[name]}"',
             "node.data_dir": f'"/var/lib/kvnode/{name}"',
             "cluster.id": '"lab"',
+            "cluster.shards": "8",
             "cluster.replication_factor": str(len(members)),
             **{f"cluster.members.{member}": f'"{address}"' for member, address in members.items()},
             **settings,

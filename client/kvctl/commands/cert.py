@@ -113,11 +113,14 @@ def new(
     ],
     hosts: Hosts = None,
     shards: Annotated[
-        int,
+        int | None,
         typer.Option(
-            "--shards", min=1, max=1024, help="Number of shards in the generated configuration files."
+            "--shards",
+            min=1,
+            max=1024,
+            help="Number of shards (default: 1 for up to three nodes, and otherwise two per node).",
         ),
-    ] = 8,
+    ] = None,
     issuer: IssuerFile = None,
     trust_domain: TrustDomain = "",
 ) -> Result:
@@ -147,7 +150,7 @@ def new(
         for name, address in members.items():
             authority.issue("node", name, [address.rpartition(":")[0], *(hosts or ())])
             config = render_config(
-                name, cluster_id, shards, members, has_tls=True, home=home, trust_domain=trust_domain
+                name, cluster_id, shards or 0, members, has_tls=True, home=home, trust_domain=trust_domain
             )
             (cluster_dir / f"{name}.toml").write_text(config, "utf-8")
     first = next(iter(members))

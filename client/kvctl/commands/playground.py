@@ -16,7 +16,7 @@ import typer
 
 from kvctl.cli.completion import complete_daemon
 from kvctl.cli.errors import CliError, ExitCode
-from kvctl.cli.format import duration_text
+from kvctl.cli.format import count_text, duration_text
 from kvctl.cli.format_status import failure_notes, leads_text, state_text, status_json
 from kvctl.cli.options import (
     PLAYGROUND,
@@ -110,7 +110,13 @@ def up(
         ),
     ] = None,
     shards: Annotated[
-        int | None, typer.Option("--shards", min=1, max=1024, help="Number of shards (default: 8).")
+        int | None,
+        typer.Option(
+            "--shards",
+            min=1,
+            max=1024,
+            help="Number of shards (default: 1 for up to three nodes, and otherwise two per node).",
+        ),
     ] = None,
     zones: Annotated[
         int | None,
@@ -196,7 +202,7 @@ def up(
     if started:
         summary = f"{len(started)} of {len(playground.names)} nodes started"
     notices = [
-        f"{summary}; {playground.shards} shards ready after {duration_text(seconds)}; "
+        f"{summary}; {count_text(playground.shards, 'shard')} ready after {duration_text(seconds)}; "
         f"data in {playground.directory}"
     ]
     notices += [
@@ -508,9 +514,8 @@ def processes_table(playground: Playground, statuses: list[NodeStatus]) -> Table
                 node.etcd_address,
             ]
         )
-    title = (
-        f"{_short_path(playground.directory)}: cluster {playground.cluster_id}, {playground.shards} shards"
-    )
+    shards = count_text(playground.shards, "shard")
+    title = f"{_short_path(playground.directory)}: cluster {playground.cluster_id}, {shards}"
     headers = ["node", "address", "process", "pid", "uptime", "state", "leads", "log", "etcd"]
     wide = "log" if playground.etcd_endpoints else "log etcd"
     return Table(headers, rows, title, right="pid uptime leads", wide=wide)

@@ -31,6 +31,7 @@ from kvctl.playground.files import (
     PlaygroundFiles,
     check_settings,
     check_unchanged,
+    default_shards,
     flatten,
     new_record,
     next_node,
@@ -118,7 +119,7 @@ class Playground:
             directory: The directory for the configuration, logs and data of all nodes.
             nodes: The number of nodes, which are named n1, n2 and so on. Defaults to 3.
             base_port: The port of n1 on 127.0.0.1. The other nodes use the following ports. Defaults to 7401.
-            shards: The number of shards. Defaults to 8.
+            shards: The number of shards. Defaults to 1 if every node holds all data, or else two per node.
             zones: The number of zones (z1, z2, ...) to assign the nodes to, round-robin. Defaults to none.
             transport: The gRPC implementation, "kvwire" or "grpcio". Defaults to kvnode's default.
             settings: Extra settings for all nodes, either flat ("election.timeout_ms_min": 500) or nested. A
@@ -143,7 +144,9 @@ class Playground:
                     if transport is None and not flat and command is None and etcd is None:
                         return cls(files.directory)
                 else:
-                    record = new_record(nodes or 3, base_port or 7401, shards or 8, zones or 0)
+                    nodes = nodes or 3
+                    shards = shards or default_shards(nodes, flat)
+                    record = new_record(nodes, base_port or 7401, shards, zones or 0)
                 record.transport = transport or record.transport
                 record.settings = {
                     name: value for name, value in (record.settings | flat).items() if value is not None

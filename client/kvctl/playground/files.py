@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from kvcommon import portable
+from kvcommon.hashing import automatic_shards
 
 FORMAT = 1
 HOST = "127.0.0.1"
@@ -212,6 +213,13 @@ def record_of(record: ClusterRecord, name: str) -> NodeRecord:
     if name not in record.nodes:
         raise PlaygroundError(f"there is no node {name}", hint=f"the nodes are {', '.join(record.nodes)}")
     return record.nodes[name]
+
+
+def default_shards(nodes: int, settings: Mapping[str, Any]) -> int:
+    """Return the number of shards that kvnode would choose for a new playground with these flat settings."""
+    factor = str(settings.get("cluster.replication_factor"))
+    # `check_config` reports an invalid factor later, in kvnode's words.
+    return automatic_shards(nodes, int(factor) if factor.isdecimal() else REPLICATION_FACTOR)
 
 
 def new_record(nodes: int, base_port: int, shards: int, zones: int = 0) -> ClusterRecord:

@@ -14,7 +14,7 @@ image:
 # These values cannot change after the installation.
 cluster:
   id: "" # The default is NAMESPACE.RELEASE.
-  shards: 8
+  shards: 0 # 0 means one shard, or two per node if `replicas` exceeds `replicationFactor`.
   replicationFactor: 3
   domain: cluster.local
 

@@ -252,8 +252,11 @@ def _add(cluster_map: ClusterMap, add: cluster_pb2.AddNode, view: LivenessView) 
     message = f"{name} joins" if waiting else f"{name} is invited: it joins when it starts"
     holders = sum(other.plan == HOLDS for other in next_map.members)
     shards = len(cluster_map.shards)
-    warning = f"{holders} nodes, {shards} shards: {holders - shards} will not lead any shard"
-    return MapUpdate(next_map, message, (warning,) if holders > shards else ())
+    warning = (
+        f"{holders} nodes, {shards} shard{'s' * (shards > 1)}: {holders - shards} will not lead any shard"
+    )
+    is_short = holders > max(shards, cluster_map.copies)
+    return MapUpdate(next_map, message, (warning,) if is_short else ())
 
 
 def _invite(

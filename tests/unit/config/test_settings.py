@@ -258,7 +258,7 @@ def test_conflicting_settings_error_names_the_field_to_change(
         ("node.data_dir", ""),
         ("node.transport", "pigeon"),
         ("cluster.members.n1", "somewhere"),
-        ("cluster.shards", "0"),
+        ("cluster.shards", "-1"),
         ("cluster.replication_factor", "8"),
         ("transactions.push_after_ms", "0"),
         ("transactions.push_after_ms", "3600001"),
@@ -333,6 +333,18 @@ def test_randomized_config_is_valid_deterministic_and_varied() -> None:
     assert len({config.election.timeout_ms_min for config in drawn}) > 10
 
 
+@pytest.mark.parametrize(
+    ("members", "replication_factor", "shards", "expected"),
+    [(1, 3, 0, 1), (3, 3, 0, 1), (5, 5, 0, 1), (4, 3, 0, 8), (3, 1, 0, 6), (3, 3, 8, 8), (6, 3, 1, 1)],
+)
+def test_new_cluster_has_one_shard_by_default_if_every_node_holds_all_data(
+    members: int, replication_factor: int, shards: int, expected: int
+) -> None:
+    addresses = {f"n{number}": f"10.0.0.{number}:7401" for number in range(members)}
+    cluster = Cluster(id="c", members=addresses, replication_factor=replication_factor, shards=shards)
+    assert cluster.initial_shards == expected
+
+
 def test_every_setting_has_a_docstring() -> None:
     undocumented = []
     for section, field in Config.model_fields.items():
@@ -369,7 +381,10 @@ def test_split_settings_extracts_only_setting_flags() -> None:
 
 def test_config_check_prints_a_summary_or_the_errors(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["config", "check", "--settings-only", "--config", str(file)]) == 0
-    assert capsys.readouterr().out == "ok: node n2 of cluster example, 3 members, 8 shards\n"
+    assert (
+        capsys.readouterr().out
+        == "ok: node n2 of cluster example, 3 members, 1 shard if the cluster is new\n"
+    )
     assert main(["config", "check", "--config", str(file), "--log.level", "loud"]) == 1
     assert capsys.readouterr().err.startswith("kvnode: log.level: input should be 'debug'")
 

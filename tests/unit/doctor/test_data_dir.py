@@ -114,10 +114,6 @@ def test_newer_data_format_is_a_problem_and_stops_the_check(tmp_path: Path) -> N
             "was created with cluster play, but the configuration says orders",
         ),
         (Identity("orders", "n2", "uid", 1, 8), "was created with node n2, but the configuration says n1"),
-        (
-            Identity("orders", "n1", "uid", 1, 16),
-            "was created with shard count 16, but the configuration says 8",
-        ),
     ],
 )
 def test_data_dir_with_another_identity_is_a_problem(
@@ -128,6 +124,13 @@ def test_data_dir_with_another_identity_is_a_problem(
     assert severities(found) == [ALL_OK[0], ("identity", Severity.PROBLEM), *ALL_OK[2:]]
     assert message in found[1].found
     assert found[1].advice.startswith("Use another data directory")
+
+
+def test_number_of_shards_that_the_data_dir_does_not_have_is_a_warning(tmp_path: Path) -> None:
+    stopped_node(tmp_path, ENTRIES)
+    found = check_contents(make_target(tmp_path, 0, cluster__shards="16"), is_running=False)
+    assert severities(found) == [ALL_OK[0], ("identity", Severity.WARNING), *ALL_OK[2:]]
+    assert found[1].found == "cluster.shards is 16, but the cluster has 8"
 
 
 def test_node_that_has_not_joined_yet_gets_a_membership_check(

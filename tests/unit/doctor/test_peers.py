@@ -47,12 +47,7 @@ GOOD = ProbeResult("orders", "n2", __version__, MEMBERS, 8, 100.0, 0.002, 0.010)
         ),
         (GOOD._replace(name="n3"), Severity.PROBLEM, "the node there is n3", "Correct cluster.members"),
         (GOOD._replace(members=GROWN), Severity.OK, f"kvnode {__version__}, round trip 2.0 ms", ""),
-        (
-            GOOD._replace(shards=16),
-            Severity.PROBLEM,
-            "the cluster has 16 shards, but cluster.shards is 8",
-            "Set cluster.shards to 16",
-        ),
+        (GOOD._replace(shards=16), Severity.OK, f"kvnode {__version__}, round trip 2.0 ms", ""),
         (
             ProbeFailure("serves nothing yet: start n3", is_new=True),
             Severity.OK,
@@ -69,6 +64,12 @@ def test_probe_result_determines_severity_and_advice(
     assert "10.0.0.2:7401: " in finding.found
     assert found in finding.found
     assert advice in finding.advice
+
+
+def test_number_of_shards_that_the_cluster_does_not_have_is_a_warning() -> None:
+    finding = assess_peer(make_config(cluster__shards="4"), "n2", GOOD._replace(shards=16))
+    assert finding.severity == Severity.WARNING
+    assert "cluster.shards is 4, but the cluster has 16" in finding.found
 
 
 @pytest.mark.parametrize(

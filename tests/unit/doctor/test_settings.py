@@ -10,6 +10,7 @@ from kvnode.doctor.settings import check_invalid, check_settings, is_loopback, i
 from tests.support.doctor_targets import MEMBERS, make_config
 
 LOCAL = {f"cluster__members.{name}": f"127.0.0.1:740{name[1]}" for name in MEMBERS}
+TOO_FEW_SHARDS = {"cluster__shards": "5", "cluster__members.n4": "10.0.0.4:7401"}
 
 
 def test_default_three_node_config_yields_only_a_summary() -> None:
@@ -17,7 +18,7 @@ def test_default_three_node_config_yields_only_a_summary() -> None:
     assert finding == (
         "configuration",
         Severity.OK,
-        "n1.toml: node n1 of cluster orders, 3 members, 8 shards",
+        "n1.toml: node n1 of cluster orders, 3 members, 1 shard if the cluster is new",
         "",
     )
 
@@ -31,7 +32,7 @@ def test_default_three_node_config_yields_only_a_summary() -> None:
             "is 2: it survives no more failures than 1 does",
         ),
         ({"cluster__replication_factor": "1"}, Severity.WARNING, "each shard is stored on a single node"),
-        ({"cluster__shards": "5"}, Severity.WARNING, "cluster.shards is 5 for 3 nodes"),
+        (TOO_FEW_SHARDS, Severity.WARNING, "cluster.shards is 5 for 4 nodes"),
         (
             {"node__listen": "127.0.0.1:7401", "node__advertise": MEMBERS["n1"]},
             Severity.PROBLEM,
@@ -83,7 +84,7 @@ def test_suspicious_setting_yields_one_finding_with_advice(
     [
         ({"cluster__replication_factor": "1"}, "a running cluster, use: kvctl node replication-factor 3"),
         ({"cluster__replication_factor": "2"}, "a running cluster, use: kvctl node replication-factor 3"),
-        ({"cluster__shards": "5"}, "before the first start; it cannot be changed later"),
+        (TOO_FEW_SHARDS, "before the first start; it cannot be changed later"),
     ],
 )
 def test_advice_says_what_can_be_changed_later(settings: dict[str, str], advice: str) -> None:

@@ -55,7 +55,7 @@ def test_create_on_an_existing_directory_keeps_the_cluster(tmp_path: Path) -> No
         Playground.create(tmp_path, 5)
     with pytest.raises(PlaygroundError, match="--base-port 17401, which cannot be changed to 17501"):
         Playground.create(tmp_path, base_port=17501)
-    with pytest.raises(PlaygroundError, match="--shards 8, which cannot be changed to 16"):
+    with pytest.raises(PlaygroundError, match="--shards 1, which cannot be changed to 16"):
         Playground.create(tmp_path, shards=16)
 
 
@@ -234,3 +234,12 @@ def test_process_on_linux_has_only_the_fields_that_release_0_1_reads(tmp_path: P
     saved = json.loads(files.record_path.read_text())["nodes"]["n1"]["process"]
     assert saved == {"pid": 7, "start_ticks": 0, "boot_id": "boot"}
     assert files.load() == record
+
+
+@pytest.mark.parametrize(
+    ("nodes", "settings", "shards"), [(3, {}, 1), (4, {}, 8), (5, {"cluster.replication_factor": 5}, 1)]
+)
+def test_default_number_of_shards_follows_the_nodes_and_the_replication_factor(
+    tmp_path: Path, nodes: int, settings: dict[str, int], shards: int
+) -> None:
+    assert Playground.create(tmp_path, nodes, 17401, settings=settings, command=["x"]).shards == shards

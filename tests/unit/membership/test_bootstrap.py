@@ -273,19 +273,14 @@ async def test_wait_reason_quotes_the_peers_error(hosts: Hosts) -> None:
 
 
 @pytest.mark.parametrize(
-    ("shards", "version", "words"),
+    ("version", "words"),
     [
-        (4, cluster_version.MAX_SUPPORTED + 1, "install the release that the other nodes run"),
-        (4, cluster_version.MIN_SUPPORTED - 1, "the other nodes run, and empty this node's data directory"),
-        (
-            16,
-            cluster_version.MAX_SUPPORTED,
-            "the cluster has 4 shards, but n3 is configured for 16: set cluster.shards = 4",
-        ),
+        (cluster_version.MAX_SUPPORTED + 1, "install the release that the other nodes run"),
+        (cluster_version.MIN_SUPPORTED - 1, "the other nodes run, and empty this node's data directory"),
     ],
 )
 def test_node_that_is_incompatible_with_the_cluster_fails_instead_of_waiting(
-    shards: int, version: int, words: str
+    version: int, words: str
 ) -> None:
 
     @on_hosts
@@ -294,10 +289,27 @@ def test_node_that_is_incompatible_with_the_cluster_fails_instead_of_waiting(
         known.level = version
         hosts.set_member("n1", known)
         with pytest.raises(WrongCluster) as refused:
-            await hosts.start(make_config("n3", shards))
+            await hosts.start(make_config("n3"))
         assert words in refused.value.message
 
     test()
+
+
+@on_hosts
+async def test_joining_node_takes_the_number_of_shards_from_the_cluster(hosts: Hosts) -> None:
+    hosts.set_member("n1", bootstrap_map(make_config("n1", shards=4)))
+    assert len((await hosts.start(make_config("n3", shards=16))).shards) == 4
+
+
+@on_hosts
+async def test_nodes_must_agree_on_the_resulting_number_of_shards(hosts: Hosts) -> None:
+    """The automatic number agrees with the same number when it is set explicitly."""
+    first = hosts.start(make_config("n1", shards=0))
+    hosts.start(make_config("n2", shards=1))
+    hosts.start(make_config("n3", shards=8))
+    assert "n3 has different cluster settings" in await hosts.wait_reasons["n1"].get()
+    hosts.start(make_config("n3", shards=0))
+    assert len((await first).shards) == 1
 
 
 @on_hosts

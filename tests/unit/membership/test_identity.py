@@ -6,6 +6,7 @@ import itertools
 import random
 
 import pytest
+from structlog.testing import capture_logs
 
 from kvnode import cluster_version
 from kvnode.config.settings import Cluster, Config, Security
@@ -135,7 +136,6 @@ def test_member_name_comes_from_the_cluster_map() -> None:
     [
         (make_config(cluster_id="play"), "was created with cluster unit, but the configuration says play"),
         (make_config("n2"), "was created with node n1, but the configuration says n2"),
-        (make_config(shards=4), "was created with shard count 2, but the configuration says 4"),
     ],
 )
 def test_directory_that_does_not_match_the_configuration_is_rejected(config: Config, words: str) -> None:
@@ -145,6 +145,17 @@ def test_directory_that_does_not_match_the_configuration_is_rejected(config: Con
     with pytest.raises(WrongCluster, match=words):
         directory.start(config=config)
     assert directory.start()[1].incarnation == 2
+
+
+@pytest.mark.parametrize(("shards", "is_ignored"), [(0, False), (2, False), (16, True)])
+def test_cluster_map_decides_the_number_of_shards(shards: int, is_ignored: bool) -> None:
+    """The setting counts neither when the node joins nor when it restarts."""
+    directory = Directory()
+    for given in (bootstrap_map(make_config(shards=2)), None):
+        with capture_logs() as logs:
+            _, identity = directory.start(given, make_config(shards=shards))
+        assert identity.shards == 2
+        assert any("cluster.shards is ignored" in line["event"] for line in logs) == is_ignored
 
 
 def test_member_directory_without_a_cluster_map_is_unusable() -> None:

@@ -31,7 +31,7 @@ def node_with(directory: Path, shards: int, *commands: Command) -> Config:
 
     The log of shard 0 ends with `commands`.
     """
-    config = make_config(directory)
+    config = make_config(directory, cluster__shards=str(SHARDS))
     term_start = Command(hlc=1, term_start={}).SerializeToString()
     entries = [EntryRecord(shard, 1, 1, ENTRY_COMMAND, term_start) for shard in range(shards)]
     for index, added in enumerate(commands, 2):

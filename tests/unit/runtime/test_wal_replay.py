@@ -146,8 +146,8 @@ def test_malformed_cluster_map_record_is_corrupt() -> None:
 def test_identity_matches_the_configured_node_under_any_member_name(member: str) -> None:
     """The member name is empty before the node joins, and has a suffix after a replacement."""
     identity = Identity("c", member, "u", 1, 8)
-    identity.expect("c", "n3", 8, "there")
-    for configured in (("other", "n3", 8), ("c", "n3", 9), *([("c", "n4", 8)] if member else [])):
+    identity.expect("c", "n3", "there")
+    for configured in (("other", "n3"), *([("c", "n4")] if member else [])):
         with pytest.raises(WrongCluster, match="there was created with"):
             identity.expect(*configured, "there")
 

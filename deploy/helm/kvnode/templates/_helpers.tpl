@@ -42,11 +42,23 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 app.kubernetes.io/component: node
 {{- end }}
 
+{{/*
+The number of shards. Without the value, an installed release keeps its number, and a new one gets that of
+`kvcommon.hashing.automatic_shards`. The nodes cannot choose it, because only three of them bootstrap.
+*/}}
+{{- define "kvnode.shards" -}}
+{{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "kvnode.name" .) }}
+{{- $fixed := dig "metadata" "annotations" "kvnode/fixed-values" "{}" $installed | fromJson }}
+{{- $replicas := int .Values.replicas }}
+{{- $automatic := ternary 1 (mul 2 $replicas) (le $replicas (int .Values.cluster.replicationFactor)) }}
+{{- .Values.cluster.shards | default (get $fixed "cluster.shards") | default $automatic }}
+{{- end }}
+
 {{/* The values that an upgrade must not change, as JSON. */}}
 {{- define "kvnode.fixedValues" -}}
 {{- toJson (dict
   "cluster.id" (include "kvnode.clusterId" .)
-  "cluster.shards" (toString .Values.cluster.shards)
+  "cluster.shards" (include "kvnode.shards" .)
   "cluster.replicationFactor" (toString .Values.cluster.replicationFactor)
   "cluster.domain" .Values.cluster.domain
   "tls.mode" .Values.tls.mode
@@ -132,16 +144,21 @@ bootstrap members, so that no node ever lists only itself.
 {{- end }}
 {{- end }}
 {{ end }}
-[cluster]
-id = {{ include "kvnode.clusterId" . | quote }}
-shards = {{ .Values.cluster.shards }}
-replication_factor = {{ .Values.cluster.replicationFactor }}
-
 [cluster.members]
 {{- range $index := until 3 }}
 {{- $pod := printf "%s-%d" (include "kvnode.name" $) $index }}
 {{ $pod }} = "{{ $pod }}{{ include "kvnode.addressSuffix" $ }}"
 {{- end }}
+
+[cluster]
+id = {{ include "kvnode.clusterId" . | quote }}
+replication_factor = {{ .Values.cluster.replicationFactor }}
+{{- end }}
+
+{{/* The same with `cluster.shards`, which may depend on `replicas`. It matters only to a new cluster. */}}
+{{- define "kvnode.settingsWithShards" -}}
+{{ include "kvnode.settings" . }}
+shards = {{ include "kvnode.shards" . }}
 {{- end }}
 
 {{/* The fields that all pod specifications share. They meet the Pod Security Standard "restricted". */}}

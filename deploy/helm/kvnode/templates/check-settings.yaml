@@ -12,7 +12,7 @@ metadata:
     helm.sh/hook-weight: "0"
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 data:
-  kvnode.toml: | {{- include "kvnode.settings" . | trim | nindent 4 }}
+  kvnode.toml: | {{- include "kvnode.settingsWithShards" . | trim | nindent 4 }}
 ---
 apiVersion: batch/v1
 kind: Job

@@ -6,7 +6,7 @@ metadata:
   labels: {{- include "kvnode.labels" . | nindent 4 }}
 data:
   kvnode.toml: |
-    {{- include "kvnode.settings" . | trim | nindent 4 }}
+    {{- include "kvnode.settingsWithShards" . | trim | nindent 4 }}
 
     # The first three pods cannot bootstrap a second cluster while one of these pods has data or is down.
     [cluster.seeds]

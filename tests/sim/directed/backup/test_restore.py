@@ -39,7 +39,7 @@ async def filled_backup(cluster: SimulatedCluster, kv: AsyncClient) -> Backup:
     return await take_backup(cluster)
 
 
-@pytest.mark.parametrize(("old_shards", "new_shards"), [(8, 3), (2, 7), (4, 4)])
+@pytest.mark.parametrize(("old_shards", "new_shards"), [(8, 1), (1, 7), (4, 4)])
 def test_tokens_of_the_lost_cluster_are_rejected_in_every_shard(old_shards: int, new_shards: int) -> None:
     """A token refers to a shard that may no longer exist or may now hold other keys."""
 
