@@ -86,7 +86,7 @@ async def test_expire_in_a_transaction(cluster: SimulatedCluster, kv: AsyncClien
 
 @on_simulated_cluster()
 async def test_transaction_rewrites_a_bounded_size(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-    await kv.put_many(dict.fromkeys("abc", bytes(800_000)))
+    await kv.put_many(dict.fromkeys("abc", bytes(1_300_000)))
     with pytest.raises(errors.InvalidArgument, match="change fewer keys"):
         await kv.txn().then(*(Expire(key, 100) for key in "abc")).commit()
     assert (await kv.get("a")).ttl_remaining is None
