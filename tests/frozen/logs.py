@@ -14,7 +14,7 @@ from pathlib import Path
 import xxhash
 
 from kvnode.errors import KeyspaceError
-from kvnode.shard.apply_result import Granted
+from kvnode.shard.apply_result import BatchApplied, Granted
 from kvnode.shard.client_sessions import TxnResult, WriteResult
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.transaction_table import Vote
@@ -95,6 +95,8 @@ def _content(result: object) -> bytes:
         return result.response
     if isinstance(result, WriteResult):
         return b"%d %d" % (result.revision, result.existed)
+    if isinstance(result, BatchApplied):
+        return b",".join(_content(each) for each in result.results)
     if isinstance(result, Vote):
         return b"%d" % result.matched + b"".join(each.encode() for each in result.then + result.otherwise)
     return b"%d" % result.lease if isinstance(result, Granted) else b""

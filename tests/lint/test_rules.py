@@ -15,6 +15,7 @@ LOCAL_BOUNDS = {
     "protocol.lease_clock": "STEP_MAX _READING_AGE_MAX",
     "protocol.two_phase_commit.locks": "WORK_COUNTED_MIN UNSORTED_LOCKS_MAX HOLDERS_PER_UNIT _MASKS_PER_UNIT",
     "protocol.two_phase_commit.sorted_masks": "RUN_KEYS_MAX",
+    "protocol.raft.decoded": "SIZE_BYTES_MAX _OBJECT_BYTES",
     "protocol.counter_value": "NUMBER_MIN NUMBER_MAX DIGITS_MAX",
     "shard.event_buffer": "ORDINAL_MAX EVENT_OVERHEAD_BYTES BLOCK_SIZE_BYTES_MIN BLOCK_SIZE_BYTES_MAX",
     "shard.eventual_writes": "_RECENT_OVERHEAD_BYTES",
