@@ -12,12 +12,13 @@ Invariants:
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Sequence
 from typing import Final
 
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
-from kvclient._health import Health
+from kvclient._health import NEAR_FACTOR, Health
 from kvclient._lanes import NO_GROUP, Group
 from kvclient._requests import Call
 from kvclient.errors import KvError
@@ -38,6 +39,8 @@ BACKEND_REASONS: Final = frozenset(
     ("NO_LEADER", "UNAVAILABLE", "NOT_A_MEMBER", "DEADLINE_EXCEEDED", "OUTCOME_UNKNOWN", "CORRUPT")
 )
 """The failures that leave the connection open, although another node might have served the operation."""
+SPREAD_TIMEOUT_S_MIN: Final = 0.2
+"""A silent follower would otherwise collect all callers, because each of them soon has its turn there."""
 BALANCER_S: Final = 8.0
 """The time for which all connections through a load balancer must fail before all nodes count as down.
 
@@ -122,6 +125,16 @@ class Router:
         if shard_map is None:
             return self.endpoints
         return (*shard_map.nodes, *(given for given in self.endpoints if given not in shard_map.nodes))
+
+    def spread_timeout(self, call: Call) -> float:
+        """Return the seconds after which a get that `node_for` has spread returns to the leader."""
+        shard_map = self.map
+        if shard_map is None or call.anchor is None:
+            return math.inf
+        leader = shard_map.leaders[shard_of(call.anchor, shard_map.shards)]
+        if leader is None or leader == call.node:
+            return math.inf
+        return SPREAD_TIMEOUT_S_MIN + NEAR_FACTOR * self.health.of(leader).spread_read_s
 
     def node_for(self, call: Call, now: float, avoid: str | None = None) -> str:
         """Return the address to which to send `call`. `avoid` is the node at which it has just failed.

@@ -228,6 +228,8 @@ class Executor:
                 attempt - call.is_blocked, is_repeatable=call.is_repeatable, size_bytes=call.size_bytes
             )
             call.attempt_deadline = now + (call.deadline - now) * share
+            if call.is_spread:
+                call.attempt_deadline = min(call.attempt_deadline, now + self._router.spread_timeout(call))
 
     def _fail_if_unreachable(self, calls: Sequence[Call], now: float) -> bool:
         """Fail the calls and return True if all nodes are unreachable."""

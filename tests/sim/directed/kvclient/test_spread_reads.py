@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 
+import pytest
+
 from kvclient import AsyncClient
 from kvclient._concurrency_limit import BUSY_PERMITS
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
@@ -46,6 +48,22 @@ async def test_follower_without_its_leader_fails_no_get(cluster: SimulatedCluste
     follower = next(name for name in cluster.nodes if name != cluster.leader().name)
     cluster.cut_off(follower)
     assert follower not in await serving_nodes(kv, ["k"], CALLERS, "second")
+
+
+@pytest.mark.parametrize("fault", ["partition", "silence"])
+@on_simulated_cluster()
+async def test_failed_follower_delays_gets_only_briefly(
+    cluster: SimulatedCluster, kv: AsyncClient, fault: str
+) -> None:
+    await serving_nodes(kv, ["k"], CALLERS, "first")
+    follower = next(name for name in cluster.nodes if name != cluster.leader().name)
+    if fault == "partition":
+        cluster.cut_off(follower)
+    else:
+        cluster.network.isolate(follower)
+    began = cluster.loop.time()
+    await serving_nodes(kv, ["k"], CALLERS, "second")
+    assert cluster.loop.time() - began < 0.6
 
 
 @on_simulated_cluster(shards=3)
