@@ -255,6 +255,11 @@ def _add(cluster_map: ClusterMap, add: cluster_pb2.AddNode, view: LivenessView) 
     warning = (
         f"{holders} nodes, {shards} shard{'s' * (shards > 1)}: {holders - shards} will not lead any shard"
     )
+    if holders > shards * cluster_map.copies:
+        warning += (
+            f", and {holders - shards * cluster_map.copies} will hold no data. To add capacity, restore a "
+            "backup into a cluster with more shards (docs/operations/new_cluster.md)"
+        )
     is_short = holders > max(shards, cluster_map.copies)
     return MapUpdate(next_map, message, (warning,) if is_short else ())
 

@@ -445,3 +445,10 @@ def test_member_that_lost_its_disk_during_its_removal_can_be_replaced() -> None:
         ("n4", False),
         ("n4~2", False),
     ]
+
+
+def test_node_that_will_hold_no_data_is_reported() -> None:
+    known = cluster()
+    del known.shards[1:]
+    [warning] = decide(known, add("n5"), view(waiting=["n5"])).warnings
+    assert "2 will hold no data. To add capacity, restore a backup" in warning
