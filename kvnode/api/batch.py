@@ -1,9 +1,9 @@
 """The operation for `KV.Batch`, which runs independent operations concurrently.
 
 All writes start in the same loop iteration. Those for one shard therefore share a WAL write and an append,
-and those for one peer are forwarded in one message. The plain puts of one shard share one operation, one
-timeline and one log entry (`SharedWrites`), and so do its plain deletes. Its local gets share one operation
-and one timeline (`SharedGets`).
+and those for one peer are forwarded in one message. Consecutive plain puts or deletes of one shard share
+one operation, one timeline and one log entry (`SharedWrites`). Its local gets share one operation and one
+timeline (`SharedGets`).
 
 A small request can ask for far more data than fits into a response. Ranges and forwarded gets therefore run
 only in limited numbers at a time, and all reads stop when the response is full.
@@ -126,34 +126,35 @@ class Batch(Operation[bytes]):
         self._count_down()
 
     def _start_writes(self, numbers: list[int], may_share: bool) -> None:
-        """Start the operations at these positions. Those that write the same key start alone and in order."""
+        """Start the operations at these positions, in order within each shard. Neighbours share an entry."""
+        # A write that leaves its group starts late, so it could overtake a later write of its key.
         is_repeated: dict[bytes, bool] = {}
         for number in numbers:
             key = _written_key(self._operations[number])
             is_repeated[key] = key in is_repeated
-        groups: dict[tuple[Shard, str, bytes, int], _WriteGroup] = {}
+        groups: dict[Shard, _WriteGroup] = {}
         for number in numbers:
             operation = self._operations[number]
             key = _written_key(operation)
-            request = operation.put or operation.delete
             shard = self.services.shard_map.shard_of(key)
+            request = operation.put or operation.delete
             is_alone = not may_share or is_repeated[key] or bool(operation.traceparent)
-            if request is None or is_alone or not self._may_share_entry(shard, request):
+            if request is not None and (is_alone or not self._may_share_entry(shard, request)):
+                request = None
+            group = groups.get(shard)
+            if group is not None and (request is None or not group.takes(request)):
+                del groups[shard]
+                self._start_write_group(group)
+                group = None
+            if request is None:
                 self.start_item(number, None)
                 continue
-            kind = "delete" if operation.put is None else "put"
-            client = request.request
-            name = (shard, kind, b"", 0) if client is None else (shard, kind, client.session, client.owner)
-            group = groups.get(name)
             if group is None:
-                group = _WriteGroup(self, number, kind, shard)
-                groups[name] = group
+                group = _WriteGroup(self, number, "delete" if operation.put is None else "put", shard)
+                groups[shard] = group
             group.add(number, request)
-            if group.is_full:
-                del groups[name]
-                self._start_write_group(group)
-        for group in groups.values():
-            self._start_write_group(group)
+        for remaining in groups.values():
+            self._start_write_group(remaining)
 
     def _may_share_entry(self, shard: Shard, request: PutRequest | DeleteRequest) -> bool:
         """Validate a write, and return True if `SharedWrites` can apply it. An invalid one fails later."""
@@ -441,12 +442,18 @@ class _WriteGroup(_Running):
         self.requests.append(request)
         self._size_bytes += len(request.key) + (len(request.value) if isinstance(request, PutRequest) else 0)
 
-    @property
-    def is_full(self) -> bool:
-        """True if further writes need another entry."""
-        return (
-            len(self.numbers) >= self._count_max or self._size_bytes >= limits.BATCH_SHARED_WRITES_SIZE_BYTES
-        )
+    def takes(self, request: PutRequest | DeleteRequest) -> bool:
+        """Return True if the entry has room, and the write is of its kind and its client session."""
+        if len(self.numbers) >= self._count_max or self._size_bytes >= limits.BATCH_SHARED_WRITES_SIZE_BYTES:
+            return False
+        first = self.requests[0]
+        if isinstance(first, PutRequest) != isinstance(request, PutRequest):
+            return False
+        ours = first.request
+        theirs = request.request
+        if ours is None or theirs is None:
+            return ours is theirs
+        return ours.session == theirs.session and ours.owner == theirs.owner
 
     def set_result(self, outcomes: list[Outcome], /) -> None:
         """Store the responses, and let the other writes continue separately."""

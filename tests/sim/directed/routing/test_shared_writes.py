@@ -69,12 +69,23 @@ async def test_writes_of_one_key_keep_their_order_and_their_own_revisions(
     assert await value_of(kv, "a") == b"3"
 
 
+@pytest.mark.parametrize("node", ["n1", "n2"])
+@on_simulated_cluster()
+async def test_writes_enter_the_log_in_the_order_of_their_batch(
+    cluster: SimulatedCluster, kv: AsyncClient, node: str
+) -> None:
+    operations = [put("a"), put("b"), put("ready", if_revision=0), put("c"), delete("d"), put("e"), put("f")]
+    results = await send(cluster, node, operations)
+    revisions = [result.put.revision or result.delete.revision for result in results]
+    assert [revision - revisions[0] for revision in revisions] == [0, 0, 1, 2, 3, 4, 4]
+
+
 @on_simulated_cluster()
 async def test_entry_has_the_writes_of_one_session(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-    clients = [b"a", b"b", b"a", b"b"]
+    clients = [b"a", b"a", b"b", b"b"]
     operations = [put(str(at), request=request_id(cluster, name, at + 1)) for at, name in enumerate(clients)]
     first, second, third, fourth = (result.put.revision for result in await send(cluster, "n1", operations))
-    assert first == third != second == fourth
+    assert first == second != third == fourth
 
 
 @on_simulated_cluster()
