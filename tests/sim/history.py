@@ -209,7 +209,7 @@ class History:
 def check_revision_order(operations: Iterable[Operation]) -> list[Violation]:
     """Check the revisions of the strong operations on all keys, in O(n log n).
 
-    Within a shard, no two acknowledged writes share a revision, and a write invoked after another's
+    Within a shard, only the writes of one batch share a revision, and a write invoked after another's
     acknowledgement has a higher one. For each key, an operation invoked after a revision was acknowledged or
     read never sees an older one, and each revision has one value. The history may contain eventual writes as
     unknown operations.
@@ -234,7 +234,7 @@ def check_revision_order(operations: Iterable[Operation]) -> list[Violation]:
         if operation.is_write:
             other = writers.setdefault((operation.shard, revision), operation)
             # One log entry can sequence several eventual writes.
-            together = other.is_open and operation.is_open
+            together = (other.is_open and operation.is_open) or _may_share_batch(other, operation)
             if other is not operation and not together:
                 violations.append(_pair("two writes share a revision", other, operation))
             if before_in_shard is not None and (before_in_shard.revision or 0) >= revision:
@@ -252,6 +252,12 @@ def check_revision_order(operations: Iterable[Operation]) -> list[Violation]:
             if other.value != operation.value:
                 violations.append(_pair("one revision has two values", other, operation))
     return violations
+
+
+def _may_share_batch(first: Operation, second: Operation) -> bool:
+    """Return True for one client's concurrent writes of different keys. `first` was answered first."""
+    is_concurrent = first.answered is None or second.invoked < first.answered
+    return is_concurrent and first.client == second.client and first.key != second.key
 
 
 def _pair(rule: str, first: Operation, second: Operation) -> Violation:

@@ -55,6 +55,7 @@ BETWEEN_NODES = (
     "forwarded Delete",
     "forwarded Txn",
     "forwarded Range",
+    "forwarded Batch",
     "forwarded Operation",
     "forwarded Increment",
     "forwarded Grant",
