@@ -150,11 +150,11 @@ class Proposer:
 
     def deletes_per_entry_max(self, count: int) -> int:
         """Return `count`, or less if the node has no room to flush that many deletes."""
-        return self._space.measured.rows_per_shard_max(count)
+        return self._space.rows_per_shard_max(count)
 
     def shared_writes_max(self, shard: Shard) -> int:
         """Return the number of a batch's writes that may share an entry now."""
-        if self._space.is_restricted:  # Each write is admitted or rejected by itself.
+        if not self._space.is_ample:  # The accounting of the log allows for the overhead of one row an entry.
             return 1
         replica = self._replicas.get(shard)
         is_local = replica is not None and replica.is_leader

@@ -84,7 +84,7 @@ class ShardGc(Subsystem):
         self._trim_indexes()
         self._shrink_past_requests()
         is_due = self._ticks() % TICKS_PER_SECOND == 0 or space.wants_gc
-        count_max = space.measured.rows_per_shard_max(limits.GC_TOMBSTONES_MAX)
+        count_max = space.rows_per_shard_max(limits.GC_TOMBSTONES_MAX)
         for shard, replica in driver.replicas.items():
             may_retry = is_due or shard not in self._corrupt_shards
             if may_retry and replica.is_leader and replica.machine.keyspaces.by_name:

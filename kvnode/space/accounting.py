@@ -284,6 +284,22 @@ class Space:
         has_reports = self._driver.time() > self._full_since + 2 * MEASURE_INTERVAL
         return has_reports and self.majority_has_room(replica)
 
+    def rows_per_shard_max(self, count: int) -> int:
+        """Return `count`, or less if a flush could not copy a page for that many rows in every shard.
+
+        A follower applies an entry as a whole, so the node with the least room decides (invariant 31).
+        """
+        flush_bytes = self.measured.flush_size_bytes_max()
+        for peer in self.peers.reports.values():
+            flush_bytes = min(flush_bytes, peer.allowance_bytes // 2 or flush_bytes)
+        row_bytes = self.measured.usage.page_bytes * len(self._replicas)
+        return min(count, max(1, flush_bytes // row_bytes)) if row_bytes else count
+
+    @property
+    def is_ample(self) -> bool:
+        """True if neither this node nor a peer is near its limit."""
+        return not (self.is_restricted or self.reported_bytes or self.peers.room_bytes)
+
     def archive_bytes_max(self, replica: Replica) -> int:
         """Return the space for archived tombstones that the shard's smallest replica has."""
         reports = [self.peers.reports[name] for name in replica.raft.voters if name in self.peers.reports]

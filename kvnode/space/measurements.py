@@ -102,11 +102,6 @@ class SpaceMeasurements:
         """Return the bytes by which the next flush may still grow. It is negative if writes must wait."""
         return 3 * self.flush_size_bytes_max() - self.flush_cost_bytes()
 
-    def rows_per_shard_max(self, count: int) -> int:
-        """Return `count`, or less if a flush could not copy a page for that many rows in every shard."""
-        row_bytes = self.usage.page_bytes * len(self._tables)
-        return min(count, max(1, self.flush_size_bytes_max() // row_bytes)) if row_bytes else count
-
     @property
     def step_bytes_max(self) -> int:
         """The size of the rows that one transaction has room to stage or sweep."""

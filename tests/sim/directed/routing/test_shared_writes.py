@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from typing import Any
 
 import pytest
@@ -11,8 +12,10 @@ from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, Get
 from kvnode import limits
 from kvnode.codec.messages import Command
-from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster, on_small_cluster
 from tests.sim.directed.kvclient.test_independence import key_in, locked
+
+MIB = 1024 * 1024
 
 
 def put(key: str, value: bytes = b"v", **fields: Any) -> kv_pb2.BatchOperation:
@@ -139,3 +142,21 @@ async def test_lost_response_is_repeated_only_with_request_ids(
     assert [result.error.reason for result in await sent] == ["" if has_ids else "OUTCOME_UNKNOWN"] * 3
     if has_ids:
         assert [found and found.version for found in (await kv.get_many(["0", "1", "2"])).values()] == [1] * 3
+
+
+@on_small_cluster()
+async def test_entries_fit_into_a_flush_of_the_smallest_follower(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The leader has a large disk. A follower that cannot flush an entry could apply no delete after it."""
+    cluster.nodes["n1"].limit_disk(1024 * MIB)
+    cluster.nodes["n2"].limit_disk(10 * MIB)
+    await asyncio.sleep(2.0)
+    measured = cluster.node("n2").storage.space.measured
+    rows_max = measured.flush_size_bytes_max() // measured.usage.page_bytes
+    results = await send(cluster, "n1", [put(f"k/{number}") for number in range(3 * rows_max)])
+    assert 1 < max(Counter(result.put.revision for result in results).values()) <= rows_max
+    log = cluster.node("n1").replicas[0].raft.log
+    before = log.last_index
+    assert await kv.delete_prefix("k/") == 3 * rows_max
+    assert log.last_index - before >= 3
