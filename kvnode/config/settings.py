@@ -440,7 +440,8 @@ class Storage(Section):
     """The maximum size of the log entries that the node has not flushed. A third of it may be in flight.
 
     The WAL takes three times this size and three segments. With 0, the node chooses at each start: a 24th of
-    the data directory, between 1 and 24 segments, and no more than its memory allows.
+    the data directory, between 1 and 24 segments, and no more than its memory allows. In either case, the
+    node uses at most an eighth of `store_size_bytes_max`.
     """
     memtable_size_bytes: Size = Field(default=16 * MIB, ge=64 * KIB, le=4 * GIB)
     """The size at which the memtable of all shards is flushed to the store.
@@ -872,11 +873,8 @@ def _check_sizes(config: Config) -> Iterator[tuple[str, str]]:
     if 0 < storage.quota_bytes < layout.directory_bytes_min:
         rule = f"0 or at least {explain_minimum(layout)}, or raise the quota"
         yield "storage.quota_bytes", f"is {storage.quota_bytes}, but must be {rule}"
-    if (
-        0 < storage.log_size_bytes < LOG_SIZE_BYTES_MIN
-        or layout.store_bytes_min > storage.store_size_bytes_max
-    ):
-        rule = "0, or between 64 KiB and an eighth of store_size_bytes_max"
+    if 0 < storage.log_size_bytes < LOG_SIZE_BYTES_MIN:
+        rule = f"0 or at least {LOG_SIZE_BYTES_MIN // KIB} KiB"
         yield "storage.log_size_bytes", f"is {storage.log_size_bytes}, but must be {rule}"
     if storage.store_size_bytes_max < 2 * storage.memtable_size_bytes:
         rule = f"at least 2 * memtable_size_bytes ({2 * storage.memtable_size_bytes}) to hold two flushes"

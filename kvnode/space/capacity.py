@@ -85,8 +85,8 @@ def layout_of(
     disk_bytes = min(
         max(directory_bytes // _DIRECTORY_LOGS, segment_bytes), _LOG_SEGMENTS_MAX * segment_bytes
     )
-    automatic_bytes = min(memory_bytes, disk_bytes, storage.store_size_bytes_max // _STORE_LOGS)
-    return Layout(storage, storage.log_size_bytes or automatic_bytes)
+    log_bytes = storage.log_size_bytes or min(memory_bytes, disk_bytes)
+    return Layout(storage, min(log_bytes, storage.store_size_bytes_max // _STORE_LOGS))
 
 
 def layout_beside_data(storage: StorageSettings, usage: DiskUsage, memory_bytes: int) -> Layout:
