@@ -32,11 +32,11 @@ import grpc
 
 from benchmarks.loaders import Failed, build_grpcload
 from benchmarks.measure import machine, memory_mib
-from benchmarks.results import RESULTS, progress_line, sections
+from benchmarks.results import RESULTS, SYSTEMS, progress_line, sections
 from benchmarks.rounds import Clusters, measure_workload
 from benchmarks.scenarios import SCENARIOS, Samples
 from benchmarks.storage import BLKIO
-from benchmarks.systems import PUT_STRONG, Etcd, Kvnode, etcd_program
+from benchmarks.systems import PUT_STRONG, Kvnode, etcd_program
 from benchmarks.workloads import WORKLOADS, Workload
 from tools.etcd import etcd_version
 
@@ -74,11 +74,11 @@ def describe_run(python: Sequence[str], etcd: str | None) -> dict[str, Any]:
 
 def measure_scenario(name: str, python: Sequence[str], etcd: str | None) -> dict[str, Samples]:
     """Run a scenario on a new cluster of each system, one after the other."""
-    with Kvnode(python) as kvnode:
-        found = {"kvnode": SCENARIOS[name](kvnode)}
-    if etcd:
-        with Etcd(etcd) as baseline:
-            found["etcd"] = SCENARIOS[name](baseline)
+    found = {}
+    for cluster in SYSTEMS:
+        if system := Clusters(python, etcd).start(cluster):
+            with system:
+                found[cluster] = SCENARIOS[name](system)
     return found
 
 

@@ -56,9 +56,8 @@ def compare_throughput(clusters: Clusters, only: str, rounds: int, seconds: floa
     print("|---|---|---|---|---|---|")
     ratios = []
     for workload in workloads:
-        measured = measure_workload(replace(workload, cluster="keyspace"), clusters, rounds, seconds)[
-            "rounds"
-        ]
+        in_keyspace = replace(workload, cluster="keyspace", variant=None)
+        measured = measure_workload(in_keyspace, clusters, rounds, seconds)["rounds"]
         sides = measured["keyspace"], measured["etcd"]
         ours, theirs = (statistics.median(run["per_second"] for run in side) for side in sides)
         by_round = [one["per_second"] / other["per_second"] for one, other in zip(*sides, strict=True)]

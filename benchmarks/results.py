@@ -1,8 +1,8 @@
 """Summarizes the results of `make bench` and formats them for the documentation. It performs no I/O.
 
 The results describe the run and have one row per workload. A row names its `cluster` and its `baseline`,
-which is None if it has none. Its `rounds` map each of the two to the figures of every round. `scenarios` maps
-the name of each scenario that was measured to both systems' samples.
+which is None if it has none. Its `rounds` map these two, and the workload's variant, to the figures of every
+round. `scenarios` maps the name of each scenario that was measured to the samples of each system.
 """
 
 from __future__ import annotations
@@ -19,8 +19,11 @@ RESULTS = Path(__file__).resolve().with_name("results.json")
 THROUGHPUT_CHART = "images/performance-throughput.svg"
 LATENCY_CHART = "images/performance-latency.svg"
 GROUPS = ("core", "further", "single", "tls", "grpcio")
+SHARDS = 8
+"""The shards of the cluster "sharded". Three nodes have one shard by default."""
 CLUSTER_LABELS = {
     "kvnode": "kvnode",
+    "sharded": f"kvnode with {SHARDS} shards",
     "etcd": "etcd",
     "tls": "kvnode with TLS",
     "grpcio": "kvnode with grpcio",
@@ -32,8 +35,8 @@ CLOUD_DISK_LABELS = {
     "failed": "Failed puts",
     "anonymous_mib": "Anonymous memory per node, MiB",
 }
-SYSTEMS = ("kvnode", "etcd")
-README_WORKLOADS = ("put", "get")
+SYSTEMS = ("kvnode", "sharded", "etcd")
+README_WORKLOADS = ("put", "get", "transaction, two keys")
 _MARKED = re.compile(r"<!-- bench: ([\w-]+) -->\n.*?<!-- /bench -->", re.DOTALL)
 
 Row = Mapping[str, Any]
@@ -83,6 +86,11 @@ def against_etcd(rows: Iterable[Row]) -> list[Row]:
     return [row for row in rows if row["baseline"] == "etcd"]
 
 
+def with_shards(rows: Iterable[Row]) -> list[Row]:
+    """Return the rows that were also measured with `SHARDS` shards, with that cluster under test."""
+    return [{**row, "cluster": "sharded"} for row in rows if "sharded" in row["rounds"]]
+
+
 def geometric_mean(rows: Iterable[Row]) -> Figure | None:
     """Return the geometric means of the core workloads' ratios and of their bounds, if there are any."""
     ratios = [ratio(row) for row in against_etcd(rows) if row["group"] == "core"]
@@ -112,7 +120,6 @@ def pages(results: Mapping[str, Any]) -> dict[str, dict[str, str]]:
 def sections(results: Mapping[str, Any]) -> dict[str, str]:
     """Return the Markdown for each marked section of docs/performance.md."""
     rows = results["rows"]
-    mean = geometric_mean(rows)
     return {
         "run": _paragraph(
             f"The figures are from one run on {results['day']}, on {results['cores']} cores, with "
@@ -121,7 +128,7 @@ def sections(results: Mapping[str, Any]) -> dict[str, str]:
         ),
         "throughput-chart": f"![The throughput of kvnode as a multiple of etcd's]({THROUGHPUT_CHART})",
         "latency-chart": f"![The p50 and p99 latency of kvnode and etcd]({LATENCY_CHART})",
-        "mean": f"The geometric mean of the core workloads' ratios is **{mean.text('×')}**." if mean else "",
+        "mean": _means(rows),
         "etcd-faster": _etcd_faster(rows),
         "latency": _latency_table([row for row in rows if row["group"] != "single"]),
         "single-latency": _latency_table([row for row in rows if row["group"] == "single"]),
@@ -161,29 +168,46 @@ def _cell(row: Row, side: str, metric: str) -> str:
     return spread(values(row, row[side], metric)).text() if row[side] else "–"
 
 
-def _failures(row: Row, side: str) -> str:
-    return f"{sum(values(row, row[side], 'failed')):,}" if row[side] else "–"
+def _means(rows: Sequence[Row]) -> str:
+    sentences = []
+    if mean := geometric_mean(rows):
+        sentences.append(f"The geometric mean of the core workloads' ratios is **{mean.text('×')}**.")
+    if mean := geometric_mean(with_shards(rows)):
+        sentences.append(f"With {SHARDS} shards, it is {mean.text('×')}.")
+    return _paragraph(" ".join(sentences))
 
 
 def _throughput_table(rows: Sequence[Row]) -> str:
-    is_plaintext_baseline = any(row["baseline"] == "kvnode" for row in rows)
-    ours, theirs = ("TLS", "plaintext") if is_plaintext_baseline else ("kvnode", "etcd")
-    heads = ["Workload", "Ratio", f"Requests/s, {ours}", f"Requests/s, {theirs}", f"CPU µs, {ours}"]
+    def ratio_of(row: Row, **sides: str) -> str:
+        changed = {**row, **sides}
+        is_measured = {changed["cluster"], changed["baseline"]} <= row["rounds"].keys()
+        return ratio(changed).text("×") if is_measured else "–"
+
+    ratios: dict[str, dict[str, str]] = {"Ratio": {}}
+    if with_shards(rows):
+        ratios[f"Ratio, {SHARDS} shards"] = {"cluster": "sharded"}
+    if any(row["cluster"] == "tls" for row in rows):
+        ratios["Ratio to plaintext"] = {"baseline": "kvnode"}
+    figures = ["Requests/s, kvnode", "Requests/s, etcd", "CPU µs, kvnode", "Failed, kvnode", "Failed, etcd"]
     return _table(
-        [*heads, f"Failed, {ours}", f"Failed, {theirs}"],
+        ["Workload", *ratios, *figures],
         (
             [
                 row["name"],
-                ratio(row).text("×") if row["baseline"] else "–",
+                *(ratio_of(row, **sides) for sides in ratios.values()),
                 _cell(row, "cluster", "per_second"),
                 _cell(row, "baseline", "per_second"),
                 _cell(row, "cluster", "cpu_us"),
-                _failures(row, "cluster"),
-                _failures(row, "baseline"),
+                f"{sum(one['failed'] for name in _kvnodes(row) for one in row['rounds'][name]):,}",
+                f"{sum(values(row, row['baseline'], 'failed')):,}" if row["baseline"] else "–",
             ]
             for row in rows
         ),
     )
+
+
+def _kvnodes(row: Row) -> list[str]:
+    return [name for name in row["rounds"] if name != row["baseline"]]
 
 
 def _latency_table(rows: Sequence[Row]) -> str:
@@ -224,7 +248,8 @@ def _samples(results: Mapping[str, Any], scenario: str, metric: str) -> dict[str
 
 
 def _memory_table(results: Mapping[str, Any]) -> str:
-    samples = {f"{name}, empty": found for name, found in _samples(results, "idle", "anonymous_mib").items()}
+    idle = _samples(results, "idle", "anonymous_mib")
+    samples = {f"{CLUSTER_LABELS[name]}, empty": found for name, found in idle.items()}
     samples |= {CLUSTER_LABELS[name]: found for name, found in _memory_under_load(results["rows"]).items()}
     lines = ([label, spread(found).text()] for label, found in samples.items())
     return _table(["Cluster", "Anonymous memory per node, MiB"], lines) if samples else ""
@@ -241,18 +266,18 @@ def _scenario_table(results: Mapping[str, Any], scenario: str, labels: Mapping[s
         [label, *(cell(metric, found[metric]) for found in systems.values())]
         for metric, label in labels.items()
     )
-    return _table(["Measurement", *systems], lines) if systems else ""
+    return _table(["Measurement", *(CLUSTER_LABELS[name] for name in systems)], lines) if systems else ""
 
 
 def summary_rows(rows: Sequence[Row]) -> list[Row]:
     """Choose the README's workloads, and order them from kvnode's best ratio to its worst.
 
-    They are `README_WORKLOADS`, the two worst core workloads, the worst with default settings, and the worst.
+    They are `README_WORKLOADS`, the worst core workload, the worst with default settings, and the worst.
     """
     worst_first = sorted(against_etcd(rows), key=ratio)
     chosen = [
         *(row for row in worst_first if row["name"] in README_WORKLOADS),
-        *[row for row in worst_first if row["group"] == "core"][:2],
+        *[row for row in worst_first if row["group"] == "core"][:1],
         *[row for row in worst_first if row["cluster"] == "kvnode"][:1],
         *worst_first[:1],
     ]
@@ -260,15 +285,17 @@ def summary_rows(rows: Sequence[Row]) -> list[Row]:
 
 
 def _summary(results: Mapping[str, Any]) -> str:
+    def throughput(row: Row, cluster: str) -> str:
+        if cluster not in row["rounds"]:
+            return "–"
+        ours, theirs = (statistics.median(values(row, name, "per_second")) for name in (cluster, "etcd"))
+        return rounded(ours) if cluster == "etcd" else f"{rounded(ours)} (×{rounded(ours / theirs)})"
+
     lines = []
     for row in summary_rows(results["rows"]):
-        ours, theirs = (
-            statistics.median(values(row, name, "per_second")) for name in (row["cluster"], "etcd")
-        )
         label = row["name"].replace(", grpcio", " on the optional grpcio transport")
-        lines.append(
-            [f"Requests/s: {label}", f"{rounded(ours)} (×{rounded(ours / theirs)})", rounded(theirs)]
-        )
+        cells = [throughput(row, cluster) for cluster in (row["cluster"], "sharded", "etcd")]
+        lines.append([f"Requests/s: {label}", *cells])
     for label, samples in {
         "Cloud disk: puts/s": _samples(results, "cloud-disk", "per_second"),
         "Cloud disk: p99.9 latency, ms": _samples(results, "cloud-disk", "p999_ms"),
@@ -277,16 +304,19 @@ def _summary(results: Mapping[str, Any]) -> str:
         "Memory per node: under load, MiB": _memory_under_load(results["rows"]),
     }.items():
         if samples:
-            lines.append([label, *(rounded(statistics.median(samples[system])) for system in SYSTEMS)])
+            cells = [
+                rounded(statistics.median(samples[name])) if name in samples else "–" for name in SYSTEMS
+            ]
+            lines.append([label, *cells])
     compared = against_etcd(results["rows"])
     lost = sum(ratio(row).value < 1 for row in compared)
     return "\n\n".join(
         [
-            _table(["Measurement", "kvnode", f"etcd {results['etcd']}"], lines),
+            _table(["Measurement", "kvnode", f"kvnode, {SHARDS} shards", f"etcd {results['etcd']}"], lines),
             _paragraph(
-                f"etcd had the higher throughput in {lost} of {len(compared)} workloads, and the table "
-                f"includes kvnode's worst. Commit `{results['commit']}` was measured, with all nodes on one "
-                f"machine with {results['cores']} cores."
+                f"etcd had a higher throughput than the default of one shard in {lost} of {len(compared)} "
+                f"workloads, and the table includes the worst. Commit `{results['commit']}` was measured, "
+                f"{results['kvnode']}, with all nodes on one machine with {results['cores']} cores."
             ),
         ]
     )

@@ -1,4 +1,4 @@
-"""Measures a workload on two clusters in alternating rounds, and returns every round's figures."""
+"""Measures a workload on several clusters in alternating rounds, and returns every round's figures."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Any
 
 from benchmarks.loaders import Failed, replay
 from benchmarks.measure import process_cpu_s, process_memory_mib
+from benchmarks.results import SHARDS
 from benchmarks.systems import Etcd, Kvnode, KvnodeKeyspace, System
 from benchmarks.workloads import KEYS, PREFIX, Requests, Workload, fill
 
@@ -30,7 +31,7 @@ class Clusters:
     def get(self, name: str) -> System | None:
         """Return a cluster that holds the initial keys, or None for etcd if it is not installed."""
         began = time.monotonic()
-        if name not in self._running and (system := self._start(name)):
+        if name not in self._running and (system := self.start(name)):
             try:
                 fill(system)
                 time.sleep(PAUSE_AFTER_FILL_S)
@@ -41,20 +42,22 @@ class Clusters:
             print(f"Started and filled the cluster {name} in {time.monotonic() - began:.0f} s.", flush=True)
         return self._running.get(name)
 
-    def _start(self, name: str) -> System | None:
-        if name == "etcd":
-            return Etcd(self._etcd) if self._etcd else None
+    def start(self, name: str) -> System | None:
+        """Start an empty cluster, which the caller must close. Return None if etcd is not installed."""
+        if name in ("etcd", "etcd-tls"):
+            return Etcd(self._etcd, tls=name == "etcd-tls") if self._etcd else None
         if name == "keyspace":
             return KvnodeKeyspace(self._python)
         return Kvnode(
             python=self._python,
+            shards=SHARDS if name == "sharded" else None,
             transport="grpcio" if name == "grpcio" else None,
             tls_prefix=PREFIX if name == "tls" else "",
         )
 
     def stop_unused(self, remaining: Sequence[Workload]) -> None:
         """Stop the clusters that none of the remaining workloads needs."""
-        needed = {name for workload in remaining for name in (workload.cluster, workload.baseline)}
+        needed = {name for workload in remaining for name in workload.clusters}
         with ExitStack() as stack:
             for name in self._running.keys() - needed:
                 stack.callback(self._running.pop(name).close)
@@ -69,7 +72,7 @@ def measure_workload(workload: Workload, clusters: Clusters, rounds: int, second
     with tempfile.TemporaryDirectory(prefix="kvnode-bench-") as directory:
         sides = {
             name: (system, requests)
-            for name in (workload.cluster, workload.baseline)
+            for name in workload.clusters
             if (requests := workload.requests_for(name)) and (system := clusters.get(name))
         }
         options = {name: _prepare(workload, *side, Path(directory, name)) for name, side in sides.items()}

@@ -372,7 +372,7 @@ class Etcd(System):
     Args:
         program: The path of etcd.
         launcher: The command that starts the program, if any.
-        tls: Whether clients use mutual TLS.
+        tls: Whether clients use mutual TLS, and the nodes encrypt their traffic to each other.
         round_trip_ms: The delay to add to a round trip between nodes.
     """
 
@@ -400,6 +400,7 @@ class Etcd(System):
                 server = authority.issue("node", "etcd")
                 self._command += [
                     "--client-cert-auth",
+                    "--peer-auto-tls",
                     f"--trusted-ca-file={server / 'ca.crt'}",
                     f"--cert-file={server / 'tls.crt'}",
                     f"--key-file={server / 'tls.key'}",
@@ -411,9 +412,10 @@ class Etcd(System):
             raise
 
     def _start(self, number: int) -> subprocess.Popen[bytes]:
-        client = f"{'https' if self.credentials else 'http'}://{self._address(number)}"
-        peer = f"http://{self._address(number + 3)}"
-        peers = ",".join(f"n{at}=http://{address}" for at, address in enumerate(self._advertised))
+        scheme = "https" if self.credentials else "http"
+        client = f"{scheme}://{self._address(number)}"
+        peer = f"{scheme}://{self._address(number + 3)}"
+        peers = ",".join(f"n{at}={scheme}://{address}" for at, address in enumerate(self._advertised))
         command = [
             *self._command,
             "--name",
@@ -435,7 +437,7 @@ class Etcd(System):
             "--listen-peer-urls",
             peer,
             "--initial-advertise-peer-urls",
-            f"http://{self._advertised[number]}",
+            f"{scheme}://{self._advertised[number]}",
         ]
         process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         self._cleanup.callback(process.wait)

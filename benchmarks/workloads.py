@@ -148,11 +148,18 @@ class Workload:
     cluster: str = "kvnode"
     """The cluster under test: "kvnode", "tls", "grpcio", or "keyspace" for kvnode through etcd's API."""
     baseline: str = "etcd"
-    """The cluster that is measured in turns with it: "etcd" or "kvnode"."""
+    """The cluster that is measured in turns with it: "etcd" or "etcd-tls"."""
+    variant: str | None = "sharded"
+    """A third cluster in the same turns: "sharded" with eight shards, or "kvnode" without TLS."""
+
+    @property
+    def clusters(self) -> list[str]:
+        """The names of all clusters that receive this workload."""
+        return [name for name in (self.cluster, self.variant, self.baseline) if name]
 
     def requests_for(self, cluster: str) -> Requests | None:
         """Return the requests in the API of a cluster."""
-        return self.etcd if cluster in ("etcd", "keyspace") else self.kvnode
+        return self.etcd if cluster in ("etcd", "etcd-tls", "keyspace") else self.kvnode
 
 
 def _transaction(name: str, keys: Callable[[int], list[bytes]], **more: Any) -> Workload:
@@ -256,11 +263,13 @@ WORKLOADS = (
         for one in (PUT, GET, TWO_KEYS)
     ),
     *(
-        replace(one, name=f"{one.name}, TLS", group="tls", cluster="tls", baseline="kvnode")
+        replace(
+            one, name=f"{one.name}, TLS", group="tls", cluster="tls", baseline="etcd-tls", variant="kvnode"
+        )
         for one in (PUT, GET)
     ),
     *(
-        replace(one, name=f"{one.name}, grpcio", group="grpcio", cluster="grpcio")
+        replace(one, name=f"{one.name}, grpcio", group="grpcio", cluster="grpcio", variant=None)
         for one in (PUT, GET, TWO_KEYS)
     ),
 )

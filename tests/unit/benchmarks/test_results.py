@@ -65,7 +65,7 @@ def test_list_names_only_workloads_in_which_etcd_is_faster() -> None:
         row("put", rounds(200), rounds(100)),
         row("get", rounds(200, p99_ms=15.0), rounds(100)),
         row("range", rounds(50), rounds(100)),
-        row("put, TLS", rounds(50), rounds(100), group="tls", cluster="tls", baseline="kvnode"),
+        row("put, TLS", rounds(50), rounds(100), group="tls", cluster="tls", baseline="etcd-tls"),
     )
     assert generated["etcd-faster"].splitlines() == [
         "- **range**: kvnode has ×0.50 (0.50–0.50) of etcd's throughput.",
@@ -76,6 +76,17 @@ def test_list_names_only_workloads_in_which_etcd_is_faster() -> None:
 def test_row_without_baseline_shows_its_spread_and_total_failures() -> None:
     table = generate(row("increment", rounds(30, 10, 20, failed=2), None, group="further"))["further"]
     assert table.splitlines()[-1] == "| increment | – | 20.0 (10.0–30.0) | – | 100 (100–100) | 6 | – |"
+
+
+def test_variant_has_its_own_ratio_and_its_failures_count() -> None:
+    put = row("put", rounds(200), rounds(100))
+    put["rounds"]["sharded"] = rounds(50, failed=3)
+    secured = row("put, TLS", rounds(150), rounds(50), group="tls", cluster="tls", baseline="etcd-tls")
+    secured["rounds"]["kvnode"] = rounds(200)
+    generated = generate(put, secured)
+    cells = generated["core"].splitlines()[-1].split(" | ")
+    assert (cells[1], cells[2], cells[-2]) == ("×2.00 (2.00–2.00)", "×0.50 (0.50–0.50)", "3")
+    assert "| ×3.00 (3.00–3.00) | ×0.75 (0.75–0.75) |" in generated["tls"]
 
 
 def test_transaction_latency_is_relative_to_put_of_one_caller() -> None:
@@ -104,29 +115,28 @@ def test_readme_shows_put_and_the_worst_workloads() -> None:
         row("best", rounds(300), rounds(100)),
         row("worst", rounds(10), rounds(100), group="grpcio", cluster="grpcio"),
         row("put", rounds(200), rounds(100)),
-        row("third core", rounds(70), rounds(100)),
         row("second core", rounds(60), rounds(100)),
         row("first core", rounds(50), rounds(100)),
         row("second further", rounds(30), rounds(100), group="further"),
         row("first further", rounds(20), rounds(100), group="further"),
-        row("not beside etcd", rounds(1), rounds(100), group="tls", cluster="tls", baseline="kvnode"),
+        row("not beside etcd", rounds(1), rounds(100), group="tls", cluster="tls", baseline="etcd-tls"),
     ]
     chosen = [one["name"] for one in summary_rows(rows)]
-    assert chosen == ["put", "second core", "first core", "first further", "worst"]
+    assert chosen == ["put", "first core", "first further", "worst"]
 
 
 def test_readme_has_rows_only_for_the_scenarios_that_were_measured() -> None:
     failover = {"kvnode": {"outage_s": [0.4, 0.5, 0.9]}, "etcd": {"outage_s": [1.0, 1.2, 2.0]}}
-    measured = results(
-        row("put", rounds(200), rounds(100, anonymous_mib=[70])), scenarios={"failover": failover}
-    )
+    put = row("put", rounds(200), rounds(100, anonymous_mib=[70]))
+    put["rounds"]["sharded"] = rounds(150, anonymous_mib=[60])
+    measured = results(put, scenarios={"failover": failover})
     table, note = pages(measured)["README.md"]["summary"].split("\n\n")
     assert table.splitlines() == [
-        "| Measurement | kvnode | etcd 3.5 |",
-        "| --- | ---: | ---: |",
-        "| Requests/s: put | 200 (×2.00) | 100 |",
-        "| Failover after `kill -9`, s | 0.50 | 1.20 |",
-        "| Memory per node: under load, MiB | 50.0 | 70.0 |",
+        "| Measurement | kvnode | kvnode, 8 shards | etcd 3.5 |",
+        "| --- | ---: | ---: | ---: |",
+        "| Requests/s: put | 200 (×2.00) | 150 (×1.50) | 100 |",
+        "| Failover after `kill -9`, s | 0.50 | – | 1.20 |",
+        "| Memory per node: under load, MiB | 50.0 | 60.0 | 70.0 |",
     ]
     assert "in 0 of 1 workloads" in note
 
