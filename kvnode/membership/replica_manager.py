@@ -40,6 +40,7 @@ from kvnode.shard.budget import WorkMeter, read_cost
 from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import META, after_prefix
+from kvnode.shard.space_budget import Room
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.disk import OutOfSpace
 from kvnode.storage.memtable import Table
@@ -190,6 +191,7 @@ class ReplicaManager(Subsystem):
     driver: Driver
     flusher: Flusher
     sweeper: Sweeper
+    room: Room
     store: Store
     store_worker: Worker
     transport: Transport
@@ -241,7 +243,9 @@ class ReplicaManager(Subsystem):
             return False
         hard_state = self.replica_set.hard_states.get(shard, HardState())
         self.replica_set.open(shard, voters, ShardRecovery(hard_state=hard_state._replace(commit=0)), former)
-        self._replicas[shard].pending_writes.numbered = self._last_sequences.get(shard, 0)
+        replica = self._replicas[shard]
+        replica.room = self.room
+        replica.pending_writes.numbered = self._last_sequences.get(shard, 0)
         logger.info("replica added", shard=shard)
         self.driver.wake(shard)
         return True

@@ -117,6 +117,8 @@ class Space:
         self._used_when_settled = 0
         self._stuck_until: Seconds = 0.0
         self._wants_gc_until: Seconds = 0.0
+        for replica in self._replicas.values():
+            replica.room = self
         self.tick()
 
     # ---- accounting ----------------------------------------------------------------------------------------
@@ -141,7 +143,6 @@ class Space:
             self._used_when_settled = measured.used_bytes
         self._burst_room_bytes = max(0, measured.flush_slack_bytes())
         for shard, replica in self._replicas.items():
-            replica.room = self
             replica.raft.on_disk_full(self._driver.out_of_space or now < self._overrun_until.get(shard, now))
             if replica.is_leader and replica.pending_writes.size and replica.pending_writes.has_unproposed:
                 self._driver.wake(shard)  # Its writes may have been waiting for room.

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from itertools import count, islice
+from unittest.mock import patch
 
 import pytest
 
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient
 from kvcommon.hashing import shard_of
+from kvnode.codec.messages import LogEntry, ShardAppend
 from kvnode.space.accounting import SETTLE_TIME
 from tests.sim.cluster import SimulatedCluster, on_small_cluster
 from tests.sim.directed.space.test_full_store import MIB, SMALL, VALUE, empty, limit
@@ -229,3 +231,28 @@ async def test_new_leader_of_small_disks_accepts_writes_before_its_followers_hav
     await cluster.transfer(0, "n2")
     is_done = True
     await writer
+
+
+@on_small_cluster()
+async def test_new_replica_bounds_its_log_from_the_first_append(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The append arrives before the node's next tick."""
+    cluster.node("n1").storage.flusher._entries_retained = 10_000
+    for number in range(20):
+        await kv.put(f"key/{number}", VALUE)
+    leader = cluster.node("n1").replicas[0].raft
+    entries = [LogEntry(term=one.term, kind=one.kind, data=one.data) for one in leader.log.entries_after(0)]
+    node = cluster.node("n3")
+    assert sum(len(entry.data) for entry in entries) > node.core.layout.log_bytes
+    cluster.cut_off("n3")
+    manager = node.membership.replica_manager
+    manager.remove_replica(0)
+    with patch.object(manager, "_reconcile"):
+        await cluster.until(lambda: not node.core.replica_set.stored)
+    assert manager.add_replica(0, ("n1", "n2", "n3"))
+    replica = node.replicas[0]
+    append = ShardAppend(term=leader.term, commit=leader.commit, entries=entries)
+    replica.on_append("n1", append, None, cluster.loop.now)
+    replica.raft.out_answers.clear()
+    assert 0 < replica.raft.log.size_bytes_after(0) < node.core.layout.log_bytes
