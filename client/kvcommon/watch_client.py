@@ -146,6 +146,17 @@ class WatchMultiplexer:
         """True if `step` has nothing to do until the next `add`."""
         return not self._links and not self._waiting
 
+    @property
+    def has_streams(self) -> bool:
+        """True if a stream is open or is being opened."""
+        return bool(self._links)
+
+    def retry_now(self) -> None:
+        """Let the next `step` start a new round of attempts for the watches without a node."""
+        for watch in self._waiting:
+            watch.failed = {}
+            self._waiting[watch] = -math.inf
+
     def add(
         self, request: kv_pb2.WatchRequest, shard: int, credit: int, sink: Sink, *, is_patient: bool = True
     ) -> ShardWatch:

@@ -11,6 +11,7 @@ from typing import Any
 import grpc
 import pytest
 
+import kvwire
 from tests.wire import frames as h2
 from tests.wire import raw
 from tests.wire.clock import takes
@@ -163,6 +164,30 @@ async def test_channel_reconnects_without_a_call(client_wire: Wire) -> None:
                 await listener.accept()
                 await soon(channel.channel_ready())
                 assert channel.get_state() is READY
+
+
+async def test_channel_that_reconnects_on_demand_waits_for_the_next_call() -> None:
+    options = [*backoff(100, 200), ("kvwire.reconnect_on_demand", 1)]
+    with reserved() as port:
+        async with kvwire.insecure_channel(f"{HOST}:{port}", options) as channel:
+            assert await soon(begin(channel)) is UNAVAILABLE
+            while (state := channel.get_state()) is not IDLE:
+                await soon(channel.wait_for_state_change(state))
+            async with raw.listen(port=port) as listener:
+                waiting = begin(channel)
+                await reply(await listener.accept())
+                assert await soon(waiting) is OK
+
+
+async def test_channel_that_reconnects_on_demand_keeps_trying_for_a_waiting_call() -> None:
+    options = [*backoff(100, 200), ("kvwire.reconnect_on_demand", 1)]
+    with reserved() as port:
+        async with kvwire.insecure_channel(f"{HOST}:{port}", options) as channel:
+            waiting = begin(channel, wait_for_ready=True)
+            await reach(channel, TRANSIENT_FAILURE)
+            async with raw.listen(port=port) as listener:
+                await reply(await listener.accept())
+                assert await soon(waiting) is OK
 
 
 @pytest.mark.usefixtures("virtual_clock")

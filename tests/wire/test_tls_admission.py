@@ -6,6 +6,7 @@ import asyncio
 import socket
 import ssl
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from itertools import count
 from unittest.mock import Mock, patch
@@ -14,7 +15,7 @@ import pytest
 
 import kvwire
 from kvwire.core import limits
-from kvwire.server.handshakes import TLS_RECORD, Handshakes
+from kvwire.server.handshakes import BUSY_REQUESTS, BUSY_SECONDS, TLS_RECORD, Demand, Handshakes
 from tests.wire.certificates import authority
 from tests.wire.clock import GUARD_S_REAL, VirtualClock
 from tests.wire.frames import PREFACE, settings
@@ -71,6 +72,64 @@ async def test_busy_process_pauses_longer_after_costly_handshakes(computed_s: fl
         client.sendall(TLS_RECORD)
         handshakes.add(accepted, "a")
     assert loop.call_later.call_args.args[0] == pytest.approx(pause_s)
+
+
+def test_server_is_busy_only_with_more_requests_than_its_new_clients_explain() -> None:
+    served = 0
+    demand = Demand(lambda: served)
+    assert not demand.is_busy(0.0)
+    for _ in range(10 * BUSY_REQUESTS):
+        demand.on_handshake_done()
+        served += 1
+    assert not demand.is_busy(0.0)
+    served += 2 * BUSY_REQUESTS
+    assert [demand.is_busy(windows * BUSY_SECONDS) for windows in (0.5, 1, 1.5, 2)] == [
+        True,
+        True,
+        True,
+        False,
+    ]
+
+
+@pytest.mark.parametrize(("requests", "pause_s"), [(0, 0.002), (BUSY_REQUESTS + 1, 0.03)])
+async def test_only_a_busy_server_paces_handshakes(requests: int, pause_s: float) -> None:
+    loop = Mock(time=float)
+    credentials = kvwire.ssl_server_credentials([authority().server])
+    handshakes = Handshakes(loop, credentials, lambda sock, is_secure: None, count(step=requests).__next__)
+    with ExitStack() as stack, patch("time.process_time", count().__next__):
+        for host in ("a", "b"):
+            client, accepted = map(stack.enter_context, socket.socketpair())
+            client.sendall(TLS_RECORD)
+            handshakes.add(accepted, host)
+        _, resume, cpu_time = loop.call_later.call_args.args
+        loop.run_in_executor.return_value.add_done_callback = lambda callback: callback(None)
+        resume(cpu_time)
+    assert [call.args[0] for call in loop.call_later.call_args_list] == [0.002, pause_s]
+
+
+async def test_idle_server_starts_no_handshake_while_its_thread_is_occupied(
+    virtual_clock: VirtualClock,
+) -> None:
+    virtual_clock.waits_for_threads = False
+    begun = asyncio.Queue[socket.socket]()
+    credentials = kvwire.ssl_server_credentials([authority().server])
+    resume = threading.Event()
+    with ExitStack() as stack:
+        thread = stack.enter_context(ThreadPoolExecutor(1))
+        thread.submit(resume.wait, GUARD_S_REAL)
+        handshakes = Handshakes(
+            asyncio.get_running_loop(), credentials, lambda sock, _: begun.put_nowait(sock), lambda: 0, thread
+        )
+        for _ in range(2):
+            client, accepted = map(stack.enter_context, socket.socketpair())
+            client.sendall(TLS_RECORD)
+            handshakes.add(accepted, "a")
+        await asyncio.sleep(1)
+        assert begun.qsize() == 1
+        begun.get_nowait()
+        resume.set()
+        thread.submit(int).result()
+        assert await soon(begun.get()) is accepted
 
 
 async def test_slow_handshake_does_not_block_event_loop_and_retry_waits_for_it(

@@ -113,6 +113,10 @@ class TopologyFetcher:
         for node in self._router.health.take_due(now, FETCH_TIMEOUT_S):
             self._fetch(node, lambda node, error: None)
 
+    def probe(self, node: str, on_done: Callable[[str, KvError | None], None]) -> None:
+        """Check in the background whether a node responds, and then call `on_done(node, error)`."""
+        self._fetch(node, on_done)
+
     def _on_seed_done(self, node: str, error: KvError | None) -> None:
         with self._mutex:
             if error is not None:

@@ -25,6 +25,8 @@ OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 1_000),
     ("grpc.max_reconnect_backoff_ms", 1_000),
+    # A connection that no operation needs would only cost a restarted node another TLS handshake.
+    ("kvwire.reconnect_on_demand", 1),
     # Ping a connection that is silent for 0.5 s while RPCs are in flight, and drop it 1.5 s later: a NAT, VPN
     # or proxy may have forgotten it. By default gRPC would ping only twice and then once a minute. Of the two
     # timeout options, grpcio 1.86 knows only the second.
@@ -42,6 +44,8 @@ SLOW_LINK_OPTIONS = tuple(
 """The options for a link on which a ping has waited too long behind the client's own data."""
 WATCH_OPTIONS = tuple(option for option in OPTIONS if option[0] != "grpc.keepalive_time_ms")
 """The options for a watch stream. It needs no pings, because the node reports its progress every second."""
+RECOVERY_WATCH_OPTIONS = tuple((dict(WATCH_OPTIONS) | {"grpc.min_reconnect_backoff_ms": 3_000}).items())
+"""The same options after an outage of all nodes, when many clients wait for a TLS handshake."""
 Options = tuple[tuple[str, int], ...]
 _UNCONNECTED = (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING)
 

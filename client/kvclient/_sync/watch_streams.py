@@ -12,7 +12,8 @@ from collections.abc import Callable, Iterable
 
 from kvapi.v1 import kv_pb2
 from kvclient._backend import sync as _backend
-from kvclient._backend.channels import WATCH_OPTIONS
+from kvclient._backend.channels import RECOVERY_WATCH_OPTIONS, WATCH_OPTIONS
+from kvclient._outage import Outage
 from kvclient._routing import REFRESH_REASONS, Router
 from kvclient._sync.topology import TopologyFetcher
 from kvclient.errors import ClientClosed, KvError, Overloaded, Unavailable
@@ -44,6 +45,7 @@ class WatchStreams:
         self._uri = uri
         self._router = router
         self._topology = topology
+        self._outage = Outage(router, rng)
         self._open: dict[_backend.WatchStream, None] = {}
         self._deferred: list[Callable[[], None]] = []
         self._task: _backend.Task | None = None
@@ -97,12 +99,19 @@ class WatchStreams:
         with self.mutex:
             try:
                 while not self.multiplexer.is_idle:
-                    self._wakeup.wait(time.monotonic() + self.multiplexer.pause_s())
+                    wake_at = time.monotonic() + self.multiplexer.pause_s()
+                    was_cut_off = self._is_cut_off()
+                    self._wakeup.wait(max(wake_at, self._outage.probe_at) if was_cut_off else wake_at)
                     if self.binding.is_gone():
                         # Greenlets survive a fork, and the child must not continue its parent's watches.
                         return
                     while self._deferred:
                         self._deferred.pop()()
+                    if self._is_cut_off():
+                        self._maybe_probe()
+                        continue
+                    if was_cut_off:
+                        self.multiplexer.retry_now()
                     self.multiplexer.step()
             except BaseException:
                 # Without this task a watch cannot survive a failure, so it must not appear to be alive.
@@ -111,6 +120,23 @@ class WatchStreams:
                 raise
             finally:
                 self._task = None
+
+    def _is_cut_off(self) -> bool:
+        """Return True if no watch can find a node until a probe has succeeded."""
+        return not self.multiplexer.has_streams and self._outage.is_total
+
+    def _maybe_probe(self) -> None:
+        node = self._outage.next_probe(time.monotonic())
+        if node is not None:
+            self._topology.probe(node, self._on_probe_done)
+
+    def _on_probe_done(self, node: str, error: KvError | None) -> None:
+        self._outage.on_probe_done(node, error)
+        if not self._outage.is_total:
+            # This thread may hold the mutex already. The task then continues when the next probe is due.
+            if self.mutex.acquire(timeout=STEP_S):
+                self._wakeup.notify_all()
+                self.mutex.release()
 
     def _connect(self, node: str, on_response: OnResponse, on_end: OnEnd) -> _backend.WatchStream:
         """Open a stream on a connection of its own, unless the node has just accepted no connection.
@@ -122,6 +148,8 @@ class WatchStreams:
         record = health.of(node)
         now = time.monotonic()
         known = record.unreachable_error
+        if known is not None and self._is_cut_off():
+            raise copy.copy(known)
         if now < record.unreachable_until and known is not None and known.reason == CONNECT_FAILED:
             self._topology.probe_due(now)
             raise copy.copy(known)
@@ -137,12 +165,14 @@ class WatchStreams:
             if error.reason == CONNECT_FAILED:
                 health.on_failure(node, time.monotonic())
                 record.on_unreachable(time.monotonic(), error)
-                self._topology.refresh_soon()
+                if not self._outage.is_total:
+                    self._topology.refresh_soon()
             with self.mutex:
                 del self._open[stream]
                 on_end(error)
 
-        channel = _backend.open_channel(node, self._uri.transport, self._uri.credentials, WATCH_OPTIONS)
+        options = RECOVERY_WATCH_OPTIONS if self._outage.has_just_ended_at(node, now) else WATCH_OPTIONS
+        channel = _backend.open_channel(node, self._uri.transport, self._uri.credentials, options)
         stream = _backend.WatchStream(channel, node, responded, ended)
         self._open[stream] = None
         return stream
@@ -160,10 +190,12 @@ class WatchStreams:
             leader = router.map.leaders[shard]
             nodes = dict.fromkeys(sorted(router.map.replicas[shard], key=lambda node: node != leader), True)
         nodes |= {node: False for node in router.endpoints if node not in nodes}
-        ranked = sorted(
-            nodes, key=lambda node: (not router.health.is_usable(node, now), router.is_dead_end(node))
-        )
-        return {node: nodes[node] for node in ranked}
+
+        def rank(node: str) -> tuple[bool, bool, bool]:
+            has_failed_to_connect = router.health.of(node).unreachable_until > 0
+            return not router.health.is_usable(node, now), router.is_dead_end(node), has_failed_to_connect
+
+        return {node: nodes[node] for node in sorted(nodes, key=rank)}
 
     def _on_failure(self, error: KvError) -> None:
         self._wakeup.notify_all()

@@ -181,6 +181,7 @@ class Channel(grpc.aio.Channel):
                 self._start_waiting,
                 self._fail_waiting,
                 self.on_connection_lost,
+                lambda: bool(self._waiting),
             )
         return self._subchannel
 
@@ -195,6 +196,7 @@ class Channel(grpc.aio.Channel):
         elif subchannel.state is TRANSIENT_FAILURE and not call.wait_for_ready:
             # Fail in a later loop iteration, so that a tight retry loop cannot starve the reconnection.
             self.loop.call_soon(call.end, Status(UNAVAILABLE, subchannel.failure_reason))
+            subchannel.connect()
         else:
             self._waiting[call] = None
             subchannel.connect()

@@ -3,7 +3,8 @@
 This follows gRPC's "Connectivity Semantics and API" and "Connection Backoff Protocol". The normal cycle is
 IDLE -> CONNECTING -> READY -> IDLE, where the last step is a lost connection or a GOAWAY. A failed attempt
 leads to TRANSIENT_FAILURE, which lasts until a retry succeeds. After a GOAWAY, the old connection stays open
-until its calls have ended.
+until its calls have ended. With `Options.reconnects_on_demand`, an unused channel returns to IDLE after a
+refusal and its backoff.
 """
 
 from __future__ import annotations
@@ -152,6 +153,7 @@ class Subchannel:
         on_ready: Callable[[], None],
         on_failed: Callable[[str], None],
         on_connection_lost: Callable[[], None],
+        has_waiting_calls: Callable[[], bool],
     ) -> None:
         """Create an idle subchannel.
 
@@ -160,6 +162,9 @@ class Subchannel:
         """
         self.state = IDLE
         self.failure_reason = ""
+        self._is_refused = False
+        self._is_wanted = False
+        """True if a call has asked for a connection since the last attempt began."""
         self._loop = loop
         self._address = address
         self._credentials = credentials
@@ -167,6 +172,7 @@ class Subchannel:
         self._on_ready = on_ready
         self._on_failed = on_failed
         self._on_connection_lost = on_connection_lost
+        self._has_waiting_calls = has_waiting_calls
         self._protocol: ClientProtocol | None = None
         self._protocols: dict[ClientProtocol, None] = {}
         self._attempt: asyncio.Task[None] | None = None
@@ -196,6 +202,7 @@ class Subchannel:
 
     def connect(self) -> None:
         """Start connecting, unless the subchannel is connected, connecting or backing off."""
+        self._is_wanted = True
         if self.state is READY and self._protocol is not None and self._protocol.connection.is_going_away:
             self._protocol = None
             self._set(IDLE)
@@ -261,7 +268,18 @@ class Subchannel:
 
     def _begin_attempt(self) -> None:
         self._retry = None
+        self._is_refused = False
+        self._is_wanted = False
         self._attempt = self._loop.create_task(self._connect(self._backoff()))
+
+    def _on_backoff_ended(self) -> None:
+        """Try again, or leave that to the next call. After a timeout, such a call could not fail fast."""
+        is_wanted = self._is_wanted or self._has_waiting_calls()
+        if self._options.reconnects_on_demand and self._is_refused and not is_wanted:
+            self._retry = None
+            self._set(IDLE)
+        else:
+            self._begin_attempt()
 
     def _backoff(self) -> float:
         options = self._options
@@ -285,6 +303,7 @@ class Subchannel:
             traceback.clear_frames(error.__traceback__)
             reason = str(error)
             if isinstance(error, ConnectionRefusedError):  # Callers look for this text, also on Windows.
+                self._is_refused = True
                 reason = f"connect: Connection refused ({errno.ECONNREFUSED})"
             elif error.errno and error.errno > 0 and not isinstance(error, ssl.SSLError):
                 reason = f"connect: {os.strerror(error.errno)} ({error.errno})"
@@ -362,7 +381,7 @@ class Subchannel:
         self._set(TRANSIENT_FAILURE)
         if self.state is not SHUTDOWN:
             self._retry = self._loop.call_later(
-                max(0.0, next_attempt - self._loop.time()), self._begin_attempt
+                max(0.0, next_attempt - self._loop.time()), self._on_backoff_ended
             )
             self._on_failed(self.failure_reason)
 

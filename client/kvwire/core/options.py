@@ -35,6 +35,8 @@ class Options:
         self.connect_timeout = seconds("grpc.min_reconnect_backoff_ms", 20_000)
         self.handshake_timeout = seconds("kvwire.handshake_patience_ms", limits.HANDSHAKE_SECONDS_MAX * 1000)
         """The time that a reconnection attempt waits for a busy server to perform the TLS handshake."""
+        self.reconnects_on_demand = bool(given.get("kvwire.reconnect_on_demand", 0))
+        """True if a refused connection is attempted again only when a call has asked for it since."""
         self.uses_stale_addresses = bool(given.get("kvwire.use_stale_addresses", 0))
         """True if a host name keeps its last addresses while the name servers fail."""
         self.next_address_delay = seconds("grpc.happy_eyeballs_connection_attempt_delay_ms", 250)

@@ -4,18 +4,24 @@ Client hosts are served round-robin, and each host's newest connection goes firs
 after about a second, so in FIFO order every handshake of a connection storm would start just after its client
 had left (adaptive LIFO: Maurer 2015, "Fail at Scale"). Clients keep retrying during a storm, so a queued
 connection is only a socket, without a task or timer.
+
+A server that serves hardly any requests has no clients to protect, as after a restart of all nodes. It starts
+each handshake as soon as its handshake thread is free.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import select
 import socket
 import time
 from collections import OrderedDict
 from collections.abc import Callable
+from concurrent.futures import Executor
 
 from kvwire.core import limits
+from kvwire.core.callbacks import noop
 from kvwire.core.credentials import ServerCredentials
 
 TLS_RECORD = b"\x16"
@@ -29,6 +35,36 @@ SWEEP_COUNT = 2
 
 At this rate, most connections in the queue are still alive.
 """
+BUSY_REQUESTS = 20
+"""A server is busy if it serves more requests than this within `BUSY_SECONDS`, besides `SETUP_REQUESTS`."""
+BUSY_SECONDS = 1.0
+SETUP_REQUESTS = 1
+"""The requests that count as part of each handshake, because a new client first asks for the topology."""
+
+
+class Demand:
+    """Tells from a server's count of requests whether it has clients that handshakes would delay."""
+
+    def __init__(self, served: Callable[[], int]) -> None:
+        self._served = served
+        self._expected = served()
+        """The count at the start of the window, plus the setup requests of the handshakes since then."""
+        self._window_began = -math.inf
+        self._was_busy = False
+
+    def on_handshake_done(self) -> None:
+        """Expect the first requests of a new client."""
+        self._expected += SETUP_REQUESTS
+
+    def is_busy(self, now: float) -> bool:
+        """Return True if the current or the previous window has had many requests."""
+        served = self._served()
+        windows = (now - self._window_began) / BUSY_SECONDS
+        if windows >= 1:
+            self._was_busy = served - self._expected > BUSY_REQUESTS * windows
+            self._expected = served
+            self._window_began = now
+        return self._was_busy or served - self._expected > BUSY_REQUESTS
 
 
 class Handshakes:
@@ -39,8 +75,20 @@ class Handshakes:
         loop: asyncio.AbstractEventLoop,
         credentials: ServerCredentials,
         begin: Callable[[socket.socket, bool], None],
+        served: Callable[[], int] | None = None,
+        executor: Executor | None = None,
     ) -> None:
-        """Create the queue. `begin(connection, uses_tls)` is called when a connection may proceed."""
+        """Create the queue.
+
+        Args:
+            loop: The event loop.
+            credentials: The TLS configuration of the port.
+            begin: Called as `begin(connection, uses_tls)` when a connection may proceed.
+            served: Returns the number of requests served so far. Without it, handshakes are always paced.
+            executor: The thread that computes the handshakes.
+        """
+        self._demand = None if served is None else Demand(served)
+        self._executor = executor
         self._loop = loop
         self._credentials = credentials
         self._begin = begin
@@ -90,6 +138,8 @@ class Handshakes:
 
     def on_handshake_done(self, seconds: float) -> None:
         """Adapt the pace to the CPU time of a completed handshake, which depends on the negotiated curve."""
+        if self._demand is not None:
+            self._demand.on_handshake_done()
         self._pause_s_max = max(
             limits.HANDSHAKE_PAUSE_SECONDS_MAX, min(seconds, HANDSHAKE_CPU_SECONDS_MAX) / CPU_SHARE
         )
@@ -104,7 +154,7 @@ class Handshakes:
         self.add(connection, host)
 
     def _next(self, previous_cpu_time: float) -> None:
-        """Start the next handshake, then pause for three times the CPU time used since the previous start."""
+        """Start the next handshake. A busy server then pauses for three times the CPU time since the last."""
         self._sweep()
         self._is_pausing = bool(self._waiting)
         if not self._waiting:
@@ -118,11 +168,21 @@ class Handshakes:
             return
         self._remove(connection)
         cpu_time = time.process_time()
-        pause = min(
-            max(3 * (cpu_time - previous_cpu_time), limits.HANDSHAKE_PAUSE_SECONDS_MIN), self._pause_s_max
-        )
-        self._loop.call_later(pause, self._next, cpu_time)
+        pause = limits.HANDSHAKE_PAUSE_SECONDS_MIN
+        if self._demand is None or self._demand.is_busy(self._loop.time()):
+            pause = min(max(3 * (cpu_time - previous_cpu_time), pause), self._pause_s_max)
+            self._loop.call_later(pause, self._next, cpu_time)
+        else:
+            self._loop.call_later(pause, self._next_when_free, cpu_time)
         self._begin(connection, True)
+
+    def _next_when_free(self, previous_cpu_time: float) -> None:
+        """Wait for the handshake thread, because its own queue is not fair and ignores deadlines."""
+        if self._waiting:
+            free = self._loop.run_in_executor(self._executor, noop)
+            free.add_done_callback(lambda _: self._next(previous_cpu_time))
+        else:
+            self._is_pausing = False
 
     def _sweep(self) -> None:
         for _ in range(min(SWEEP_COUNT, len(self._waiting))):

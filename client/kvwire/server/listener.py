@@ -40,17 +40,19 @@ class Listener:
         sock: socket.socket,
         factory: Callable[[], asyncio.Protocol],
         credentials: ServerCredentials | None = None,
+        served: Callable[[], int] | None = None,
     ) -> None:
         """Start listening on `sock`, which must be bound and non-blocking.
 
-        `factory` creates the protocol of each connection. `credentials` enable TLS.
+        `factory` creates the protocol of each connection. `credentials` enable TLS. `served` is
+        `Server.requests_served`.
         """
         self._loop = loop
         self._sock = sock
         self._factory = factory
         self._credentials = credentials or ServerCredentials(None)
-        self._handshakes = Handshakes(loop, self._credentials, self._begin)
         self._handshaker = futures.ThreadPoolExecutor(1, "kvwire-handshakes")
+        self._handshakes = Handshakes(loop, self._credentials, self._begin, served, self._handshaker)
         self._setup_tasks: set[asyncio.Task[None]] = set()
         self._accept_failures = ThrottledLog()
         self._handshake_failures: defaultdict[str, ThrottledLog] = defaultdict(ThrottledLog)

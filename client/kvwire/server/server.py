@@ -127,6 +127,11 @@ class Server(grpc.aio.Server):
         If it returns False, the stream gets no further credit, and the filter is asked again after each frame
         and on `ServerCall.replenish`. It may also finish the call.
         """
+        self.requests_served: Callable[[], int] | None = None
+        """Returns the number of requests that the application has served. Set it before the server starts.
+
+        TLS handshakes are then paced only while that number grows quickly, and otherwise always.
+        """
         self.connections_max = limits.CONNECTIONS_MAX
         """If this is lowered, a connection without calls is closed to make room for a new one."""
         self.unauthenticated: dict[ServerProtocol, None] = {}
@@ -216,7 +221,9 @@ class Server(grpc.aio.Server):
             return
         self.loop = asyncio.get_running_loop()
         for sock, credentials in self._bound:
-            self._listening.append(Listener(self.loop, sock, self._connect, credentials))
+            self._listening.append(
+                Listener(self.loop, sock, self._connect, credentials, self.requests_served)
+            )
         self._timeout_timer = self.loop.call_later(1.0, self._check_timeouts)
         if self.options.keepalive_enabled:
             self._keepalive = self.loop.call_later(self.options.keepalive_interval, self._keep_alive)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, AsyncWatch, Put, Resync, errors
 from kvclient._async import subscription
+from kvclient._async.connection import Connection
 from kvnode import limits
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
@@ -209,6 +211,28 @@ async def test_mirror_stays_readable_during_an_outage_and_reports_its_staleness(
         await kv.delete("f/a", timeout=30)
         await flags.wait_for(lambda: "f/a" not in flags, wait_timeout=10)
         await cluster.until(lambda: flags.stale_for < 2, within=10)
+
+
+@pytest.mark.parametrize("still_down", ["n1", "n2", "n3"])
+@on_simulated_cluster()
+async def test_watch_probes_rarely_during_a_long_outage_and_finds_any_node_that_returns(
+    cluster: SimulatedCluster, kv: AsyncClient, still_down: str
+) -> None:
+    async with kv.watch("k") as watch:
+        for sim in cluster.nodes.values():
+            sim.kill()
+        await asyncio.sleep(20)
+        fetch = Connection.fetch_topology
+        with patch.object(Connection, "fetch_topology", autospec=True, side_effect=fetch) as probes:
+            await asyncio.sleep(30)
+        assert 8 <= probes.call_count <= 13
+        assert len({call.args[0].address for call in probes.call_args_list}) == len(cluster.nodes)
+        returned = [name for name in cluster.nodes if name != still_down]
+        for name in returned:
+            cluster.nodes[name].start()
+        await asyncio.sleep(5)
+        await cluster.stub(returned[0]).Put(kv_pb2.PutRequest(key=b"k", value=b"v"), timeout=5)
+        assert (await watch.next(wait_timeout=5)).text == "v"
 
 
 @on_simulated_cluster()
