@@ -17,11 +17,11 @@ NO_CONNECTION_REASONS = (CONNECT_FAILED, "DEADLINE_EXCEEDED")
 """A probe can time out before its connection attempt does."""
 INTERVAL_SHARE = 0.3
 INTERVAL_S_MIN = 0.3
-INTERVAL_S_MAX = 3.0
+INTERVAL_S_MAX = 2.0
 """The time between two probes is `INTERVAL_SHARE` of the outage so far, within these bounds."""
 JITTER = 0.2
 PATIENCE_S = 5.0
-"""The time for which the probes stay with a node that does not refuse them. Its handshake may be queued."""
+"""The time for which the probes stay with a node that does not refuse them. A handshake may be queued."""
 FORGET_AFTER_S = 10.0
 """A probe that is this late belongs to a new outage."""
 
@@ -29,7 +29,8 @@ FORGET_AFTER_S = 10.0
 class Outage:
     """The schedule of the probes during an outage of all nodes."""
 
-    def __init__(self, router: Router, rng: random.Random) -> None:
+    def __init__(self, router: Router, rng: random.Random, *, uses_tls: bool) -> None:
+        self._uses_tls = uses_tls
         self._router = router
         self._rng = rng
         self.probe_at = -math.inf
@@ -61,16 +62,15 @@ class Outage:
             self._node = nodes[(nodes.index(self._node) + 1) % len(nodes)]
             self._node_since = now
         interval = min(max(INTERVAL_SHARE * (now - self._began), INTERVAL_S_MIN), INTERVAL_S_MAX)
-        if self._router.is_dead_end(
-            self._node
-        ):  # It may never be reachable, so it must not delay the others.
+        # A dead end may never be reachable, so it must not delay the others.
+        if self._router.is_dead_end(self._node):
             interval = INTERVAL_S_MIN
         self.probe_at = now + interval * self._rng.uniform(1 - JITTER, 1 + JITTER)
         return self._node
 
     def _deserves_patience(self, now: float) -> bool:
         is_refused = "connection refused" in self._router.health.of(self._node).unreachable_because.lower()
-        if is_refused or self._router.is_dead_end(self._node):
+        if not self._uses_tls or is_refused or self._router.is_dead_end(self._node):
             return False
         return now < self._node_since + min(PATIENCE_S, self._node_since - self._began)
 

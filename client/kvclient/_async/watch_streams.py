@@ -7,7 +7,8 @@ import logging
 import math
 import random
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 
 from kvapi.v1 import kv_pb2
 from kvclient._async.topology import TopologyFetcher
@@ -44,20 +45,28 @@ class WatchStreams:
         self._uri = uri
         self._router = router
         self._topology = topology
-        self._outage = Outage(router, rng)
+        self._outage = Outage(router, rng, uses_tls=bool(uri.credentials.ca_certs))
         self._open: dict[_backend.WatchStream, None] = {}
         self._deferred: list[Callable[[], None]] = []
         self._task: _backend.Task | None = None
         self._wakeup = _backend.Condition(self.mutex)
+        self._opening = 0
         self._is_closed = False
         self._warned_at = -math.inf
 
-    def ensure_running(self) -> None:
-        """Start the background task before watches are added. The mutex must be held."""
+    @contextmanager
+    def opening(self) -> Iterator[None]:
+        """Run the background task, and try every node while a caller waits. The mutex must be held."""
         if self._is_closed:
             raise ClientClosed("the client is closed", definite=True)
         if self._task is None:
             self._task = _backend.Task(self._run, "kvclient watches")
+        self._opening += 1
+        try:
+            self._wakeup.notify_all()
+            yield
+        finally:
+            self._opening -= 1
 
     def defer(self, work: Callable[[], None]) -> None:
         """Run `work` under the mutex in the next step. This takes no lock, so a finalizer may call it."""
@@ -122,7 +131,7 @@ class WatchStreams:
 
     def _is_cut_off(self) -> bool:
         """Return True if no watch can find a node until a probe has succeeded."""
-        return not self.multiplexer.has_streams and self._outage.is_total
+        return not (self._opening or self.multiplexer.has_streams) and self._outage.is_total
 
     def _maybe_probe(self) -> None:
         node = self._outage.next_probe(time.monotonic())

@@ -120,8 +120,7 @@ class Subscription(ABC):
         if request.consistency == kv_pb2.CONSISTENCY_STRONG:
             context.seen.fill_shards(request, is_write=False)
         try:
-            with self._mutex:
-                self._streams.ensure_running()
+            with self._mutex, self._streams.opening():
                 self._starting = set(shards)
                 # The garbage collector runs on any thread, so the removal waits for the next step.
                 remove = partial(self._streams.remove, self._shard_watches.values())

@@ -121,7 +121,8 @@ async def test_snapshot_for_a_removed_replica_is_not_installed(
     node = cluster.node("n3")
     machine = cluster.nodes["n3"]
     cluster.cut_off("n3")
-    await kv.put_many({f"k{number}": "v" for number in range(20)})
+    for number in range(20):
+        await kv.put(f"k{number}", "v")
     for name in ("n1", "n2"):
         await cluster.node(name).storage.flusher.flush()
     start_install = node.peers.snapshots._start_install

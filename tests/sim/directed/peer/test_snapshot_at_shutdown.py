@@ -14,7 +14,8 @@ async def test_stopping_node_installs_no_snapshot(cluster: SimulatedCluster, kv:
     """The installation would outlive the storage threads that it needs."""
     node = cluster.node("n3")
     cluster.cut_off("n3")
-    await kv.put_many({f"k{number}": "v" for number in range(20)})
+    for number in range(20):
+        await kv.put(f"k{number}", "v")
     for name in ("n1", "n2"):
         await cluster.node(name).storage.flusher.flush()
     worker: Any = node.env.store_worker

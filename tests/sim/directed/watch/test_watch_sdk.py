@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from kvapi.v1 import kv_pb2
-from kvclient import AsyncClient, AsyncWatch, Put, Resync, errors
+from kvclient import AsyncClient, AsyncWatch, Put, Resync, _outage, errors
 from kvclient._async import subscription
 from kvclient._async.connection import Connection
 from kvnode import limits
@@ -225,7 +225,7 @@ async def test_watch_probes_rarely_during_a_long_outage_and_finds_any_node_that_
         fetch = Connection.fetch_topology
         with patch.object(Connection, "fetch_topology", autospec=True, side_effect=fetch) as probes:
             await asyncio.sleep(30)
-        assert 8 <= probes.call_count <= 13
+        assert 12 <= probes.call_count <= 19
         assert len({call.args[0].address for call in probes.call_args_list}) == len(cluster.nodes)
         returned = [name for name in cluster.nodes if name != still_down]
         for name in returned:
@@ -233,6 +233,24 @@ async def test_watch_probes_rarely_during_a_long_outage_and_finds_any_node_that_
         await asyncio.sleep(5)
         await cluster.stub(returned[0]).Put(kv_pb2.PutRequest(key=b"k", value=b"v"), timeout=5)
         assert (await watch.next(wait_timeout=5)).text == "v"
+
+
+@pytest.mark.parametrize("still_down", ["n1", "n2", "n3"])
+@on_simulated_cluster()
+async def test_new_watch_does_not_wait_for_the_next_probe_of_an_outage(
+    cluster: SimulatedCluster, kv: AsyncClient, still_down: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_outage, "INTERVAL_S_MIN", 100.0)
+    monkeypatch.setattr(_outage, "INTERVAL_S_MAX", 100.0)
+    async with kv.watch("k"):
+        for sim in cluster.nodes.values():
+            sim.kill()
+        await asyncio.sleep(20)
+        for name in sorted(cluster.nodes.keys() - {still_down}):
+            cluster.nodes[name].start()
+        await asyncio.sleep(5)
+        async with kv.watch("other", timeout=3):
+            pass
 
 
 @on_simulated_cluster()
