@@ -10,6 +10,7 @@ import ssl
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from ipaddress import ip_address
@@ -207,6 +208,15 @@ def test_a_password_opens_only_its_own_port(ports: Ports) -> None:
         access_pb2_grpc.AccessStub(channel).WhoAmI(
             access_pb2.WhoAmIRequest(), timeout=60, metadata=(("authorization", f"Bearer {token}"),)
         )
+
+
+def test_all_clients_of_a_restarted_deployment_can_log_in(ports: Ports) -> None:
+    ports.change(set_user={"name": "secret/pod", "roles": ["admin"]})
+    ports.change(set_password={"user": "secret/pod", "password": "pod-password"})
+    login = {"name": "pod", "password": "pod-password"}
+    with ports.client("secret") as client, ThreadPoolExecutor(160) as pool:
+        outcomes = pool.map(lambda _: outcome(client, "Authenticate", **login), range(160))
+        assert set(outcomes) == {"OK"}
 
 
 def test_etcdctl_keeps_its_options(ports: Ports) -> None:

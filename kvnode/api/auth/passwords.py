@@ -2,6 +2,9 @@
 
 The secret of such a token is the scrypt hash of the password (RFC 7914). The cluster stores the salt and the
 token's SHA-256 hash, so every node accepts the token, and it ends as any other token does.
+
+A node remembers correct passwords, so that the clients of a restarted deployment need only one hash. A login
+consults that memory only in its turn, so no guess is tested before the pause of the previous one has ended.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import hashlib
 import hmac
 import random
 from collections import Counter
+from functools import partial
 from typing import Final
 
 from kvapi.v1.access_pb2 import AccessToken
@@ -25,9 +29,12 @@ SCRYPT_COST: Final = 2**14
 """One hash takes 16 MiB, and about as long as etcd's bcrypt. Another value would invalidate all passwords."""
 WRONG_PASSWORD_PAUSE: Final[Seconds] = 0.1
 """No password is checked for this long after a wrong one, so that guessing cannot occupy a core."""
-WAITING_PER_HOST_MAX: Final = 128
-WAITING_MAX: Final = 1_024
+WAITING_PER_HOST_MAX: Final = 1_024
+"""It covers the clients behind one address that arrive while the first one's password is hashed."""
+WAITING_MAX: Final = 2_048
 """Beyond this, only a host without a waiting login is admitted."""
+REMEMBERED_MAX: Final = 1_024
+"""The correct passwords that a node remembers. It forgets the least recently used one."""
 _NO_PASSWORD: Final = AccessToken(salt=bytes(SALT_SIZE_BYTES))
 """Stands in for a missing password, so that the time of a login does not reveal which users exist."""
 
@@ -42,6 +49,11 @@ def _token_if_correct(password: str, known: AccessToken) -> str:
     return token if hmac.compare_digest(known.sha256, hashlib.sha256(token.encode()).digest()) else ""
 
 
+def _fingerprint(password: str, known: AccessToken) -> bytes:
+    """Return a fast hash of the password and its record. A changed password has another record."""
+    return hmac.digest(known.sha256, password.encode(), "sha256")
+
+
 class PasswordHasher:
     """Hashes one password at a time. The clients' hosts take turns, so guessing delays others very little."""
 
@@ -52,6 +64,8 @@ class PasswordHasher:
         self._turn = asyncio.Lock()
         self._host_turns: dict[str, asyncio.Lock] = {}
         self._waiting: Counter[str] = Counter()
+        self._remembered: dict[bytes, str] = {}
+        """The tokens of correct passwords by `_fingerprint`, with the most recently used one last."""
 
     async def new_token(self, user: str, password: str) -> AccessToken:
         """Return the record of a new password. Only admins get here, so this does not wait for a turn."""
@@ -77,19 +91,29 @@ class PasswordHasher:
         waiting = self._waiting[host]
         if waiting >= WAITING_PER_HOST_MAX or (waiting and self._waiting.total() >= WAITING_MAX):
             raise Overloaded(f"{waiting} logins from this host are waiting; try again later")
+        known = known or _NO_PASSWORD
+        fingerprint = _fingerprint(password, known)
         self._waiting[host] += 1
         try:
             async with self._host_turns.setdefault(host, asyncio.Lock()):
                 await self._turn.acquire()
+                if token := self._remembered.pop(fingerprint, ""):
+                    self._remembered[fingerprint] = token
+                    self._turn.release()
+                    return token
                 # The turn lasts until the hash is done, even if the client cancels its call.
-                job = self._worker.submit(_token_if_correct, password, known or _NO_PASSWORD)
-                job.add_done_callback(self._end_turn)
+                job = self._worker.submit(_token_if_correct, password, known)
+                job.add_done_callback(partial(self._end_turn, fingerprint))
                 return await asyncio.shield(job)
         finally:
             self._waiting[host] -= 1
             if not self._waiting[host]:
                 del self._waiting[host], self._host_turns[host]
 
-    def _end_turn(self, job: asyncio.Future[str]) -> None:
-        is_correct = job.exception() is None and job.result()
-        self._loop.call_later(0 if is_correct else WRONG_PASSWORD_PAUSE, self._turn.release)
+    def _end_turn(self, fingerprint: bytes, job: asyncio.Future[str]) -> None:
+        token = job.result() if job.exception() is None else ""
+        if token:
+            self._remembered[fingerprint] = token
+            if len(self._remembered) > REMEMBERED_MAX:
+                del self._remembered[next(iter(self._remembered))]
+        self._loop.call_later(0 if token else WRONG_PASSWORD_PAUSE, self._turn.release)

@@ -55,6 +55,47 @@ async def test_only_the_right_password_yields_the_token() -> None:
 
 
 @in_virtual_time
+async def test_a_restarted_deployment_logs_in_with_one_hash() -> None:
+    hasher, worker, known = await hasher_with_password()
+    tokens = await asyncio.gather(*(hasher.log_in("a", "right", known) for _ in range(1_000)))
+    assert (len(set(tokens)), worker.submitted) == (1, 1)
+    assert TOKEN_FORM.fullmatch(tokens[0])
+
+
+@in_virtual_time
+async def test_a_remembered_password_opens_only_its_own_record() -> None:
+    hasher, _, known = await hasher_with_password()
+    assert await hasher.log_in("a", "right", known)
+    for other in (await hasher.new_token("k/a", "changed"), await hasher.new_token("k/b", "other"), None):
+        assert not await hasher.log_in("a", "right", other)
+    assert not await hasher.log_in("a", "wrong", known)
+
+
+@in_virtual_time
+async def test_a_remembered_password_does_not_speed_up_guessing() -> None:
+    """If the right guess skipped the queue, a host could test any number of guesses at once."""
+    hasher, _, known = await hasher_with_password()
+    assert await hasher.log_in("a", "right", known)
+    began = asyncio.get_running_loop().time()
+    guesses = [asyncio.create_task(hasher.log_in("b", guess, known)) for guess in ("x", "y", "z", "right")]
+    assert await guesses[-1]
+    assert asyncio.get_running_loop().time() - began == pytest.approx(3 * (HASH_S + WRONG_PASSWORD_PAUSE))
+
+
+@in_virtual_time
+async def test_only_recently_used_passwords_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(passwords, "REMEMBERED_MAX", 2)
+    hasher, worker, _ = await hasher_with_password()
+    records = {user: await hasher.new_token(user, "right") for user in "abc"}
+    hashed = ""
+    for user in "abacab":
+        before = worker.submitted
+        assert await hasher.log_in("host", "right", records[user])
+        hashed += user * (worker.submitted - before)
+    assert hashed == "abcb"
+
+
+@in_virtual_time
 async def test_a_guessing_host_delays_another_by_one_turn() -> None:
     hasher, worker, known = await hasher_with_password()
     guesses = [asyncio.create_task(hasher.log_in("a", "wrong", known)) for _ in range(WAITING_PER_HOST_MAX)]
