@@ -8,10 +8,15 @@ from pathlib import Path
 import lmdb
 import pytest
 
+from kvnode.config.settings import Storage
 from kvnode.errors import CorruptRow
+from kvnode.space.capacity import layout_of
+from kvnode.space.measurements import SpaceMeasurements
 from kvnode.storage.checksums import append_checksums
+from kvnode.storage.disk import RealDisk
 from kvnode.storage.fragments import SIZE_BYTES, node_of
 from kvnode.storage.live_records import NODE_ROWS
+from kvnode.storage.memtable import Table
 from kvnode.storage.store import LmdbStore
 from kvnode.storage.store_reader import local_root
 from tests.support.snapshot_rows import replace_rows
@@ -81,6 +86,23 @@ def test_large_values_reuse_the_pages_of_scattered_deletes(tmp_path: Path) -> No
         for number in range(4):
             store.commit({1: [(b"e%d" % number, bytes(500_000))]})
         assert store.size_bytes - before < 100_000
+
+
+def test_flush_cost_covers_scattered_deletes_of_large_values(tmp_path: Path) -> None:
+    """Each delete copies the leaf of the value's head and the leaf of its fragments (invariant 31)."""
+    keys = [b"d%04d" % number for number in range(1_500)]
+    with opened(tmp_path) as store:
+        store.commit({1: [(key, bytes(5_000)) for key in keys]})
+        table = Table(1, store)
+        for key in keys[50::100]:
+            table.delete(key)
+        measured = SpaceMeasurements(layout_of(Storage(), 1 << 30), RealDisk(tmp_path), store, {1: table})
+        estimate_bytes = measured.flush_cost_bytes()
+        before = store.size_bytes
+        store.commit({1: table.freeze().items()})
+        # The estimate omits the branch pages and a few siblings of leaves that are merged.
+        branch_bytes = store._env.stat()["branch_pages"] * measured.usage.page_bytes
+        assert estimate_bytes / 2 < store.size_bytes - before - branch_bytes < estimate_bytes * 5 / 4
 
 
 def damage(directory: Path, key: bytes, kind: str) -> None:
