@@ -260,7 +260,7 @@ def _state_problem(
             "more copy of a shard (kvctl node replace)"
         )
     if response.store_full:
-        return (
+        return response.store_full_reason or (
             f"{name} is full ({used_text(response)} in use) and rejects new data: delete keys, or add space"
         )
     if state != "ACTIVE":

@@ -243,7 +243,7 @@ class Space:
             self._full_since = self._driver.time()
             self._used_when_settled = self.measured.used_bytes
             self.is_restricted = True
-            logger.error("the store is full", error=self._explain())
+            logger.error("the store is full", error=self.explain())
         elif self.is_full and not is_full:
             logger.info(
                 "the store has room again",
@@ -421,7 +421,7 @@ class Space:
             )
         if admission is Admission.NODE_FULL:
             return NoSpace(
-                self._explain(), used_bytes=measured.used_bytes, limit_bytes=measured.capacity.limit_bytes
+                self.explain(), used_bytes=measured.used_bytes, limit_bytes=measured.capacity.limit_bytes
             )
         if admission is Admission.MAJORITY_FULL:
             full = ", ".join(name for name in sorted(replica.raft.voters) if not self.has_room(name))
@@ -515,7 +515,8 @@ class Space:
         """True if deletes are waiting for garbage collection."""
         return self._driver.time() < self._wants_gc_until
 
-    def _explain(self) -> str:
+    def explain(self) -> str:
+        """Return why this node is full, and what the operator can do. It applies only while `is_full`."""
         return explain_full(self._me, self.measured, self.layout, has_flush_failed=self.has_flush_failed)
 
     def check_snapshot(self, shard: Shard, size_bytes: int, file_bytes: int) -> None:

@@ -64,7 +64,7 @@ def explain_full(me: NodeName, measured: SpaceMeasurements, layout: Layout, *, h
             f", but its file has grown to {mib(measured.usage.file_bytes)} "
             "because a backup or a snapshot still needs its free pages"
         )
-        advice = f"end running backups, or {advice}"
-    elif has_flush_failed:
+        return f"{message}. {STILL_WORKS}. End running backups, or {advice}"  # Deletes would free no page.
+    if has_flush_failed:
         message += ", but its last flush did not fit"
     return f"{message}. {STILL_WORKS}. Delete keys, or {advice}"

@@ -11,9 +11,12 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 
 import kvclient
+from kvapi.v1.backup_pb2 import BeginBackupRequest, EndBackupRequest
+from kvapi.v1.backup_pb2_grpc import BackupStub
 from kvclient.errors import NoSpace
 from kvctl.playground.cluster import Playground
 from tests.support import harness, secured
@@ -129,6 +132,30 @@ def test_store_above_a_lowered_quota_is_emptied_after_a_restart() -> None:
                     lambda: not isinstance(kv.batch().put("new", bytes(50_000)).run()[0], Exception),
                     what="a write",
                 )
+
+
+def test_health_names_the_backup_that_keeps_a_store_full() -> None:
+    """Deletes would free no page while the backup runs, so neither health nor the error advises them."""
+    with (
+        start_cluster(1, {**SETTINGS, "storage.quota_bytes": 24 * MIB}, shards=1) as cluster,
+        harness.connect_sync(cluster) as kv,
+        grpc.insecure_channel(cluster.endpoints[0]) as channel,
+    ):
+        backups = BackupStub(channel)
+        backup = backups.BeginBackup(BeginBackupRequest(), timeout=10).backup
+
+        def rejection() -> str:
+            batch = kv.batch()
+            for number in range(4):
+                batch.put(f"key/{number}", os.urandom(50_000))
+                batch.put(os.urandom(1).hex(), os.urandom(10_000))
+            return "".join(str(result) for result in batch.run() if isinstance(result, NoSpace))
+
+        for text in (harness.until(rejection, 120, "a full store"), kvctl(cluster, "health").stdout):
+            assert "End running backups" in text
+            assert "delete keys" not in text.lower()
+        backups.EndBackup(EndBackupRequest(backup=backup), timeout=10)
+        harness.until(lambda: not status(cluster).store_full, what="room")
 
 
 def test_kill_during_a_compaction_loses_nothing() -> None:
