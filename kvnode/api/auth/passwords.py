@@ -13,7 +13,6 @@ import asyncio
 import hashlib
 import hmac
 import random
-from collections import Counter
 from functools import partial
 from typing import Final
 
@@ -55,15 +54,20 @@ def _fingerprint(password: str, known: AccessToken) -> bytes:
 
 
 class PasswordHasher:
-    """Hashes one password at a time. The clients' hosts take turns, so guessing delays others very little."""
+    """Hashes one password at a time. The clients' hosts take turns, so guessing delays others very little.
+
+    A turn covers a host's remembered passwords up to the first one that needs a hash.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, worker: Worker, secrets: random.Random) -> None:
         self._loop = loop
         self._worker = worker
         self._secrets = secrets
-        self._turn = asyncio.Lock()
-        self._host_turns: dict[str, asyncio.Lock] = {}
-        self._waiting: Counter[str] = Counter()
+        self._queues: dict[str, dict[asyncio.Future[str], tuple[str, AccessToken]]] = {}
+        """The password and the record of each login, by host. The first host has the next turn."""
+        self._waiting = 0
+        self._is_busy = False
+        """True during a hash and the pause after it."""
         self._remembered: dict[bytes, str] = {}
         """The tokens of correct passwords by `_fingerprint`, with the most recently used one last."""
 
@@ -88,32 +92,59 @@ class PasswordHasher:
         """Return the token of a correct password, or "". Raise `Overloaded` if too many logins wait."""
         if len(password.encode()) > PASSWORD_SIZE_BYTES_MAX:
             return ""
-        waiting = self._waiting[host]
-        if waiting >= WAITING_PER_HOST_MAX or (waiting and self._waiting.total() >= WAITING_MAX):
+        waiting = len(self._queues.get(host, ()))
+        if waiting >= WAITING_PER_HOST_MAX or (waiting and self._waiting >= WAITING_MAX):
             raise Overloaded(f"{waiting} logins from this host are waiting; try again later")
-        known = known or _NO_PASSWORD
-        fingerprint = _fingerprint(password, known)
-        self._waiting[host] += 1
+        login: asyncio.Future[str] = self._loop.create_future()
+        queue = self._queues.setdefault(host, {})
+        queue[login] = (password, known or _NO_PASSWORD)
+        self._waiting += 1
         try:
-            async with self._host_turns.setdefault(host, asyncio.Lock()):
-                await self._turn.acquire()
+            self._take_turns()
+            return await login
+        finally:
+            self._waiting -= 1
+            del queue[login]
+            if not queue:
+                del self._queues[host]
+
+    def _take_turns(self) -> None:
+        """Answer the hosts' logins in their order of arrival, until one needs a hash."""
+        if self._is_busy:
+            return
+        for host, queue in self._queues.items():
+            for login, (password, known) in queue.items():
+                if login.done():
+                    continue
+                fingerprint = _fingerprint(password, known)
                 if token := self._remembered.pop(fingerprint, ""):
                     self._remembered[fingerprint] = token
-                    self._turn.release()
-                    return token
+                    login.set_result(token)
+                    continue
                 # The turn lasts until the hash is done, even if the client cancels its call.
                 job = self._worker.submit(_token_if_correct, password, known)
-                job.add_done_callback(partial(self._end_turn, fingerprint))
-                return await asyncio.shield(job)
-        finally:
-            self._waiting[host] -= 1
-            if not self._waiting[host]:
-                del self._waiting[host], self._host_turns[host]
+                job.add_done_callback(partial(self._on_hashed, host, login, fingerprint))
+                self._is_busy = True
+                return
 
-    def _end_turn(self, fingerprint: bytes, job: asyncio.Future[str]) -> None:
-        token = job.result() if job.exception() is None else ""
+    def _on_hashed(
+        self, host: str, login: asyncio.Future[str], fingerprint: bytes, job: asyncio.Future[str]
+    ) -> None:
+        error = job.exception()
+        token = "" if error else job.result()
+        if not login.done():
+            if error is None:
+                login.set_result(token)
+            else:
+                login.set_exception(error)
         if token:
             self._remembered[fingerprint] = token
             if len(self._remembered) > REMEMBERED_MAX:
                 del self._remembered[next(iter(self._remembered))]
-        self._loop.call_later(0 if token else WRONG_PASSWORD_PAUSE, self._turn.release)
+        self._loop.call_later(0 if token else WRONG_PASSWORD_PAUSE, self._end_turn, host)
+
+    def _end_turn(self, host: str) -> None:
+        if host in self._queues:
+            self._queues[host] = self._queues.pop(host)
+        self._is_busy = False
+        self._take_turns()

@@ -62,6 +62,22 @@ async def test_a_restarted_deployment_logs_in_with_one_hash() -> None:
     assert TOKEN_FORM.fullmatch(tokens[0])
 
 
+@pytest.mark.parametrize("host", ["a", "b"])
+@in_virtual_time
+async def test_a_client_with_an_old_password_does_not_hold_up_a_deployment(host: str) -> None:
+    hasher, _, known = await hasher_with_password()
+
+    async def keep_trying() -> None:
+        while True:
+            await hasher.log_in(host, "old", known)
+
+    leftover = asyncio.create_task(keep_trying())
+    async with asyncio.timeout(3 * (HASH_S + WRONG_PASSWORD_PAUSE)):
+        assert all(await asyncio.gather(*(hasher.log_in("a", "right", known) for _ in range(160))))
+    leftover.cancel()
+    await asyncio.wait([leftover])
+
+
 @in_virtual_time
 async def test_a_remembered_password_opens_only_its_own_record() -> None:
     hasher, _, known = await hasher_with_password()
