@@ -151,7 +151,8 @@ class WatchStreams:
         """Open a stream on a connection of its own, unless the node has just accepted no connection.
 
         The client's main channel to such a node keeps trying with its backoff, and a probe shows when it has
-        succeeded. Watches therefore add no connection attempts during an outage.
+        succeeded. Watches therefore add no connection attempts during an outage, unless a caller waits for a
+        new watch and no node is known to work.
         """
         health = self._router.health
         record = health.of(node)
@@ -159,7 +160,8 @@ class WatchStreams:
         known = record.unreachable_error
         if known is not None and self._is_cut_off():
             raise copy.copy(known)
-        if now < record.unreachable_until and known is not None and known.reason == CONNECT_FAILED:
+        is_refused = now < record.unreachable_until and known is not None and known.reason == CONNECT_FAILED
+        if known is not None and is_refused and not (self._opening and self._outage.is_total):
             self._topology.probe_due(now)
             raise copy.copy(known)
         if self._router.may_be_foreign(node):

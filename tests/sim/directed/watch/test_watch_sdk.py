@@ -253,6 +253,20 @@ async def test_new_watch_does_not_wait_for_the_next_probe_of_an_outage(
             pass
 
 
+@pytest.mark.parametrize("outage_s", [15, 16, 17, 18])
+@on_simulated_cluster(nodes=1)
+async def test_new_watch_connects_to_a_node_that_has_just_refused_a_probe(
+    cluster: SimulatedCluster, kv: AsyncClient, outage_s: int
+) -> None:
+    async with kv.watch("k"):
+        cluster.nodes["n1"].kill()
+        await asyncio.sleep(outage_s)
+        cluster.nodes["n1"].start()
+        await (await cluster.client("fresh")).put("k", "1")
+        async with kv.watch("other", timeout=0.3):
+            pass
+
+
 @on_simulated_cluster()
 async def test_closing_a_watch_wakes_its_consumer(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """The consumer gets None if the watch was closed, and an error if the client was closed."""
