@@ -246,7 +246,7 @@ class NoSpace(KvError):
     default_code = grpc.StatusCode.RESOURCE_EXHAUSTED
     default_reason = "NO_SPACE"
     default_definite = True
-    advice = "Free or add space on the nodes, as kvctl health advises; writes resume by themselves."
+    advice = "Free space on the nodes, or give them more disk space or quota; writes resume by themselves."
 
 
 class InvalidArgument(KvError, ValueError):

@@ -427,7 +427,7 @@ class Space:
             full = ", ".join(name for name in sorted(replica.raft.voters) if not self.has_room(name))
             return NoSpace(
                 f"shard {replica.shard}: no majority of its replicas has room (full: {full}). {STILL_WORKS}. "
-                "Delete keys, or give those nodes more space; kvctl status shows their limits",
+                "Free or add space on those nodes; kvctl health shows what limits them",
                 shard=replica.shard,
             )
         if admission is Admission.RESERVE_USED:

@@ -67,4 +67,6 @@ def explain_full(me: NodeName, measured: SpaceMeasurements, layout: Layout, *, h
         return f"{message}. {STILL_WORKS}. End running backups, or {advice}"  # Deletes would free no page.
     if has_flush_failed:
         message += ", but its last flush did not fit"
+    if measured.usage.has_old_reader:
+        advice += ". Deletes free no space until running backups and snapshots have ended"
     return f"{message}. {STILL_WORKS}. Delete keys, or {advice}"

@@ -158,6 +158,24 @@ def test_health_names_the_backup_that_keeps_a_store_full() -> None:
         harness.until(lambda: not status(cluster).store_full, what="room")
 
 
+def test_health_says_that_deletes_wait_for_the_backup_of_a_full_store() -> None:
+    with (
+        start_cluster(1, {**SETTINGS, "storage.quota_bytes": 24 * MIB}, shards=1) as cluster,
+        harness.connect_sync(cluster) as kv,
+        grpc.insecure_channel(cluster.endpoints[0]) as channel,
+    ):
+        fill(cluster, kv, 50_000)
+        BackupStub(channel).BeginBackup(BeginBackupRequest(), timeout=10)
+
+        def is_backup_named() -> bool:
+            kv.delete(next(iter(kv.range(prefix="fill/"))).key)
+            return "running backups" in status(cluster).store_full_reason
+
+        harness.until(is_backup_named, what="the backup in the status")
+        now = status(cluster)
+        assert now.store_used_bytes > now.store_limit_bytes / 2
+
+
 def test_kill_during_a_compaction_loses_nothing() -> None:
     """The node restarts on its old file, removes the unfinished copy, and can be compacted again."""
     with start_cluster(1, SETTINGS, shards=1) as cluster, harness.connect_sync(cluster) as kv:

@@ -130,7 +130,7 @@ HINTS = {
     "and check with kvctl status that a majority of the nodes is up",
     "OUTCOME_UNKNOWN": "the write may or may not have taken effect: read the key before you write again",
     "OVERLOADED": "try again later, with fewer concurrent requests",
-    "NO_SPACE": "free or add space on the nodes, as kvctl health advises; writes resume automatically",
+    "NO_SPACE": "free space on the nodes, or give them more disk space or quota; writes resume automatically",
     "CONFLICT": "try again",
     "SESSION_EXPIRED": "try again",
     "SESSION_LOST": "remove the --session file to start a new session",
