@@ -104,9 +104,10 @@ def test_crash_loop_ends_in_the_failed_state_with_the_reason_in_the_journal(
     """systemd stops retrying after six starts, and the journal has the error of each."""
     machine = host.machine
     shown = _await_failed(machine, CRASH_LOOPING)
-    assert (shown["Result"], shown["ExecMainStatus"], shown["NRestarts"]) == ("exit-code", "1", "6")
-    assert CRASH_LOOPING in machine.run("systemctl", "--failed", "--plain", "--no-legend").stdout
     entries = machine.journal(CRASH_LOOPING, since=crash_loop_cursor)
+    ending = (shown["Result"], shown["ExecMainStatus"], shown["NRestarts"])
+    assert ending == ("exit-code", "1", "6"), "\n".join(entry.message for entry in entries)
+    assert CRASH_LOOPING in machine.run("systemctl", "--failed", "--plain", "--no-legend").stdout
     reasons = [entry for entry in entries if entry.event == "cannot start"]
     assert [entry.priority for entry in reasons] == [CRITICAL] * 6
     assert all(UNASSIGNED_ADDRESS.partition(":")[0] in str(entry.fields["error"]) for entry in reasons)

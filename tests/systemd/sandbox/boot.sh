@@ -12,7 +12,7 @@ set -eu
 export ROOT=$1 NAME=$2 CGROUP=$3 STAGE=$4
 
 # Move into a new cgroup first. It becomes the root of the cgroup namespace that is created below.
-mount -t tmpfs -o mode=755,size=1g machine "$ROOT"
+mount -t tmpfs -o mode=755,size=3g machine "$ROOT" # It holds the fixed WALs of up to five nodes.
 mkdir "$ROOT/cgroups"
 mount -t cgroup2 cgroup2 "$ROOT/cgroups"
 current=$(sed -n 's/^0:://p' /proc/self/cgroup)
