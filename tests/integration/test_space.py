@@ -164,16 +164,15 @@ def test_health_says_that_deletes_wait_for_the_backup_of_a_full_store() -> None:
         harness.connect_sync(cluster) as kv,
         grpc.insecure_channel(cluster.endpoints[0]) as channel,
     ):
-        fill(cluster, kv, 50_000)
         BackupStub(channel).BeginBackup(BeginBackupRequest(), timeout=10)
 
-        def is_backup_named() -> bool:
-            kv.delete(next(iter(kv.range(prefix="fill/"))).key)
-            return "running backups" in status(cluster).store_full_reason
+        def reason() -> str:
+            # Ascending keys copy few pages, so the bytes in use reach the limit before the file is too large.
+            with suppress(NoSpace):
+                kv.put(f"fill/{time.monotonic_ns():020}", bytes(100_000))
+            return str(status(cluster).store_full_reason)
 
-        harness.until(is_backup_named, what="the backup in the status")
-        now = status(cluster)
-        assert now.store_used_bytes > now.store_limit_bytes / 2
+        assert "running backups" in harness.until(reason, 120, "a full store")
 
 
 def test_kill_during_a_compaction_loses_nothing() -> None:
