@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import os
 import random
-import resource
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from itertools import islice
 from pathlib import Path
 
@@ -23,6 +22,7 @@ from kvnode.types import Span
 from tests.support.harness import until
 
 MIB = 1024 * 1024
+PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 WORK_MAX = 120_000
 Evict = Callable[[], LmdbStore]
 
@@ -67,30 +67,48 @@ def evicted(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Evict]
     opened.pop().close()
 
 
-def load(store: LmdbStore, rows: bytes | Span) -> int:
-    """Load the rows as the prefetcher does, and return the bytes that were read."""
-    loaded_bytes = 0
+def load(store: LmdbStore, rows: bytes | Span) -> set[int]:
+    """Load the rows as the prefetcher does, and return the offsets of the pages that were read."""
+    loaded: set[int] = set()
     for _ in range(16):
         pages, _ = store.missing_pages(1, rows, WORK_MAX)
         if not pages:
-            return loaded_bytes
+            return loaded
         store.load(pages)
-        loaded_bytes += sum(size_bytes for _, size_bytes in pages)
+        for offset, size_bytes in pages:
+            loaded.update(range(offset, offset + size_bytes, PAGE_BYTES))
     raise AssertionError("pages are still missing after 16 rounds")
 
 
-def disk_reads() -> int:
-    return resource.getrusage(resource.RUSAGE_THREAD).ru_majflt
+def cached(store: LmdbStore) -> set[int]:
+    return {offset for offset in range(0, store.size_bytes, PAGE_BYTES) if store.has([(offset, PAGE_BYTES)])}
+
+
+@contextmanager
+def reads_only_prefetched(store: LmdbStore, *rows: bytes | Span) -> Iterator[int]:
+    """Load the rows, yield the bytes read, and assert that the block reads no other page from the disk.
+
+    Counting page faults would not do, because the kernel may evict code or a loaded page at any time.
+    """
+    before = cached(store)
+    loaded = set().union(*(load(store, each) for each in rows))
+    yield len(loaded) * PAGE_BYTES
+    assert not cached(store) - before - loaded, rows
+
+
+def test_read_of_a_key_that_was_not_loaded_is_noticed(evicted: Evict) -> None:
+    store = evicted()
+    with pytest.raises(AssertionError), reads_only_prefetched(store, key(0)):
+        store.get(1, key(1_500))
 
 
 def test_get_of_a_loaded_key_does_not_read_the_disk(evicted: Evict) -> None:
     """Odd numbers are absent keys, whose neighbors are verified."""
     for number in [0, 1, 3_398, 3_399, *random.Random(2).sample(range(3_400), 40)]:
         store = evicted()
-        assert load(store, key(number)) < 64 * 1024
-        before = disk_reads()
-        assert (store.get(1, key(number)) is None) == bool(number % 2)
-        assert disk_reads() == before, number
+        with reads_only_prefetched(store, key(number)) as loaded_bytes:
+            assert (store.get(1, key(number)) is None) == bool(number % 2)
+        assert loaded_bytes < 64 * 1024
 
 
 @pytest.mark.parametrize("reverse", [False, True])
@@ -101,29 +119,24 @@ def test_scan_of_a_loaded_span_does_not_read_the_disk(evicted: Evict, reverse: b
             key(first), key(first + rng.choice((1, 30, 900))), rng.choice((1, 100)), WORK_MAX, reverse
         )
         store = evicted()
-        assert load(store, span) < 2 * MIB
-        before = disk_reads()
-        list(islice(store.scan(1, span.start, span.end, reverse), span.rows_max))
-        assert disk_reads() == before, (first, span.end[-5:], span.rows_max)
+        with reads_only_prefetched(store, span) as loaded_bytes:
+            list(islice(store.scan(1, span.start, span.end, reverse), span.rows_max))
+        assert loaded_bytes < 2 * MIB
 
 
 def test_span_of_a_whole_shard_takes_few_rounds(evicted: Evict) -> None:
     """It has more branch pages than `load` has rounds."""
     store = evicted()
-    load(store, Span(b"", b"z", WORK_MAX, WORK_MAX))
-    before = disk_reads()
-    assert len(list(store.scan(1, b"", b"z"))) == 1_700
-    assert disk_reads() == before
+    with reads_only_prefetched(store, Span(b"", b"z", WORK_MAX, WORK_MAX)):
+        assert len(list(store.scan(1, b"", b"z"))) == 1_700
 
 
 def test_large_neighbor_does_not_use_up_the_work_of_a_span(evicted: Evict) -> None:
     sizes = {name: len(value) for name, value in evicted().scan(1, key(0), key(200))}
     for number in [number for number in range(2, 200, 2) if sizes[key(number - 2)] == 9_000]:
         store = evicted()
-        load(store, Span(key(number), b"z", 1, 1))
-        before = disk_reads()
-        next(store.scan(1, key(number), b"z"))
-        assert disk_reads() == before, number
+        with reads_only_prefetched(store, Span(key(number), b"z", 1, 1)):
+            next(store.scan(1, key(number), b"z"))
 
 
 def test_span_covers_the_row_after_the_one_that_uses_up_its_work(evicted: Evict) -> None:
@@ -131,10 +144,8 @@ def test_span_covers_the_row_after_the_one_that_uses_up_its_work(evicted: Evict)
     sizes = {name: len(value) for name, value in evicted().scan(1, key(0), key(200))}
     for number in [number for number in range(0, 198, 2) if sizes[key(number + 2)] == 9_000]:
         store = evicted()
-        load(store, Span(key(number), b"z", 100, 0))
-        before = disk_reads()
-        list(islice(store.scan(1, key(number), b"z"), 2))
-        assert disk_reads() == before, number
+        with reads_only_prefetched(store, Span(key(number), b"z", 100, 0)):
+            list(islice(store.scan(1, key(number), b"z"), 2))
 
 
 def test_span_of_a_snapshot_covers_the_pages_that_later_commits_have_copied(evicted: Evict) -> None:
@@ -145,15 +156,13 @@ def test_span_of_a_snapshot_covers_the_pages_that_later_commits_have_copied(evic
     with store.snapshot(1) as old:
         span.tree = store.newest_tree()
         store.commit({1: [row for row in rows if len(row[1]) == 9_000]})
-        load(store, span)
-        before = disk_reads()
-        assert list(old) == rows
-        assert disk_reads() == before
+        with reads_only_prefetched(store, span):
+            assert list(old) == rows
 
 
 def test_count_needs_no_overflow_pages(evicted: Evict) -> None:
-    keys_bytes = load(evicted(), Span(key(0), key(1_000), 1_000, WORK_MAX, keys_only=True))
-    assert keys_bytes < load(evicted(), Span(key(0), key(1_000), 1_000, WORK_MAX)) / 2
+    key_pages = load(evicted(), Span(key(0), key(1_000), 1_000, WORK_MAX, keys_only=True))
+    assert len(key_pages) < len(load(evicted(), Span(key(0), key(1_000), 1_000, WORK_MAX))) / 2
 
 
 def test_requested_pages_arrive_in_the_background(evicted: Evict) -> None:
@@ -166,10 +175,9 @@ def test_requested_pages_arrive_in_the_background(evicted: Evict) -> None:
 
 def test_probe_does_not_read_the_disk(evicted: Evict) -> None:
     store = evicted()
-    before = disk_reads()
-    assert store.missing_pages(1, Span(b"", b"z", 1_000, WORK_MAX), WORK_MAX)[0]
-    assert store.missing_pages(1, key(1_500), WORK_MAX)[0]
-    assert disk_reads() == before
+    with reads_only_prefetched(store):
+        assert store.missing_pages(1, Span(b"", b"z", 1_000, WORK_MAX), WORK_MAX)[0]
+        assert store.missing_pages(1, key(1_500), WORK_MAX)[0]
 
 
 def test_sample_tells_a_cached_file_from_an_evicted_one(evicted: Evict, directory: Path) -> None:
@@ -198,11 +206,10 @@ def test_only_a_file_that_fits_into_the_memory_is_warmed(
 def test_probe_ends_without_an_error_in_pages_of_random_bytes(directory: Path, tmp_path: Path) -> None:
     """Only the probe looks at these pages. LMDB reads nothing but the meta pages, which are intact."""
     intact = (directory / DATA_NAME).read_bytes()
-    page_bytes = os.sysconf("SC_PAGE_SIZE")
     rng = random.Random(4)
     for attempt in range(3):
-        pages = [intact[at : at + page_bytes] for at in range(0, len(intact), page_bytes)]
-        pages[2:] = [rng.randbytes(page_bytes) if rng.random() < 0.2 else page for page in pages[2:]]
+        pages = [intact[at : at + PAGE_BYTES] for at in range(0, len(intact), PAGE_BYTES)]
+        pages[2:] = [rng.randbytes(PAGE_BYTES) if rng.random() < 0.2 else page for page in pages[2:]]
         (tmp_path / str(attempt)).mkdir()
         (tmp_path / str(attempt) / DATA_NAME).write_bytes(b"".join(pages))
         with lmdb.open(str(tmp_path / str(attempt))) as env:
