@@ -128,7 +128,7 @@ def put_result_from(pb: kv_pb2.PutResponse, prefix: bytes) -> PutResult:
 
 def delete_result_from(pb: kv_pb2.DeleteResponse) -> DeleteResult:
     operation_id = pb.operation_id
-    found = None if operation_id else pb.found
+    found = None if operation_id or pb.found_unknown else pb.found
     return _delete_result(found, pb.revision, operation_id, pb.acks, served_from(pb.served))
 
 

@@ -18,12 +18,10 @@ from kvcommon.histogram import Histogram, merged
 if TYPE_CHECKING:
     from typing_extensions import TypeVar  # `typing.TypeVar` accepts a default only from Python 3.13 on.
 
-    _Found = TypeVar("_Found", bound=bool | None, default=bool | None, covariant=True)
     _Sum = TypeVar("_Sum", bound=int | None, default=int | None, covariant=True)
 else:
     from typing import TypeVar
 
-    _Found = TypeVar("_Found", covariant=True)
     _Sum = TypeVar("_Sum", covariant=True)
 
 
@@ -252,14 +250,15 @@ class PutResult:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DeleteResult(Generic[_Found]):
-    """The result of a delete. It is false if a strong delete found that the key did not exist.
+class DeleteResult:
+    """The result of a delete. It is false if a strong delete found that the key did not exist."""
 
-    The optional type argument is the type of `found`. A strong delete returns a `DeleteResult[bool]`.
+    found: bool | None
+    """True if the key existed, or None if the delete cannot know that.
+
+    An eventual delete never knows it. A strong delete does not know it if the key is not in the log while an
+    eventual write of it by the same client or session is still pending, for example on a failed node.
     """
-
-    found: _Found
-    """True if the key existed. It is None for an eventual delete, which cannot know that."""
     revision: int
     """The log index of the delete. It is 0 for an eventual delete."""
     operation_id: str

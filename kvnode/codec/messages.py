@@ -3560,7 +3560,7 @@ class GetResponse(protobuf.Message):
 class DeleteResponse(protobuf.Message):
     """The message `kvapi.v1.DeleteResponse`."""
 
-    __slots__ = ("acks", "found", "operation_id", "previous", "revision", "served")
+    __slots__ = ("acks", "found", "found_unknown", "operation_id", "previous", "revision", "served")
     PREVIOUS_FIELD: Final = 5
     SERVED_FIELD: Final = 15
 
@@ -3572,6 +3572,7 @@ class DeleteResponse(protobuf.Message):
         operation_id: str = "",
         acks: int = 0,
         previous: GetResponse | None = None,
+        found_unknown: bool = False,
         served: Served | None = None,
     ) -> None:
         self.found = found
@@ -3579,6 +3580,7 @@ class DeleteResponse(protobuf.Message):
         self.operation_id = operation_id
         self.acks = acks
         self.previous = previous
+        self.found_unknown = found_unknown
         self.served = served
 
     def encode(self) -> bytes:
@@ -3593,6 +3595,8 @@ class DeleteResponse(protobuf.Message):
             protobuf.write_uint32(out, 4, self.acks)
         if self.previous is not None:
             protobuf.write_blob(out, 5, self.previous.encode())
+        if self.found_unknown:
+            protobuf.write_boolean(out, 6, self.found_unknown)
         if self.served is not None:
             protobuf.write_blob(out, 15, self.served.encode())
         return out.getvalue()
@@ -3622,6 +3626,8 @@ class DeleteResponse(protobuf.Message):
                 decoded.acks = reader.uint32()
             elif tag == 42 and decoded.previous is None:
                 decoded.previous = GetResponse.read(reader, reader.enter())
+            elif tag == 48:
+                decoded.found_unknown = reader.boolean()
             elif tag == 122 and decoded.served is None:
                 decoded.served = Served.read(reader, reader.enter())
             else:

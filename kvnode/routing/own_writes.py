@@ -5,8 +5,9 @@ are applied, and fails with a definite error at its deadline (invariant 11). A r
 an older value than its client has written. An increment or a change of the TTL would discard the value that
 it should build on, because a strong write supersedes the eventual puts that reach the log after it.
 
-An unconditional delete does not depend on those writes, but its result says whether the key existed. It
-waits for a moment only, because it is also the way to get rid of a write that a failed node holds.
+An unconditional delete does not depend on those writes, and must succeed without them: a failed node or a
+full store may hold them back, and deletes are what frees a store. It waits for a moment, so that its result
+is usually known. If it has overtaken a write, the result says that it cannot tell whether the key existed.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from kvnode.routing.operation import Operation, Services
 from kvnode.routing.planner import Forward, Serve, WaitForLeader
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.replica import Replica
-from kvnode.types import EVENTUAL, NodeName, Seconds, Shard
+from kvnode.types import EVENTUAL, Index, NodeName, Seconds, Shard
 
 DELETE_WAIT_MAX: Final[Seconds] = 0.3
 """The time after which a delete replaces its client's pending write, which then never becomes visible."""
@@ -51,6 +52,19 @@ def own_writes(
         keys: The keys whose state the request uses.
         ranges: The ranges that the request reads.
     """
+    replica = services.local.replicas.get(shard)
+    named = _named_writes(services, shard, token, client, keys, ranges)
+    return [each for each in named if not _is_applied(replica, each)]
+
+
+def _named_writes(
+    services: Services,
+    shard: Shard,
+    token: bytes,
+    client: SessionPosition | None,
+    keys: dict[bytes, None],
+    ranges: Sequence[Interval] = (),
+) -> list[AwaitedWrite]:
     found: list[AwaitedWrite] = []
     if client is not None and client.shard == shard and client.generation == services.shard_map.generation:
         for each in client.awaited[: limits.AWAITED_WRITES_MAX]:
@@ -63,8 +77,25 @@ def own_writes(
         elif write.keys:
             written = [key for key in keys if not session.filter_of(key) & ~write.keys]
             found += [AwaitedWrite(key=key, write=write) for key in written]
+    return found[: limits.AWAITED_WRITES_MAX]
+
+
+def may_have_overtaken(
+    services: Services, shard: Shard, token: bytes, client: SessionPosition | None, key: bytes, at: Index
+) -> bool:
+    """Return False if the client's eventual writes of a key precede its delete at the revision `at`.
+
+    This uses only replicated state, so it also holds for a retry that gets a stored result.
+    """
     replica = services.local.replicas.get(shard)
-    return [each for each in found[: limits.AWAITED_WRITES_MAX] if not _is_applied(replica, each)]
+    for each in _named_writes(services, shard, token, client, {key: None}):
+        if not _is_applied(replica, each):
+            return True
+        if replica is not None and (write := each.write) is not None:
+            superseded = replica.machine.eventual.superseded.find(origin_of(write), write.sequence)
+            if superseded is not None and superseded.revision >= at:
+                return True
+    return False
 
 
 def _is_applied(replica: Replica | None, awaited: AwaitedWrite) -> bool:

@@ -33,7 +33,7 @@ from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
 from kvnode.routing.operation import Operation, Services
-from kvnode.routing.own_writes import AwaitBeforeDelete, AwaitOwnWrites, own_writes
+from kvnode.routing.own_writes import AwaitBeforeDelete, AwaitOwnWrites, may_have_overtaken, own_writes
 from kvnode.routing.planner import Forward, Serve, WaitForLeader, WaitForLock
 from kvnode.routing.responses import add_text
 from kvnode.runtime.request_context import RequestContext
@@ -230,8 +230,15 @@ class Delete(StrongWrite):
     def response(self, replica: Replica, result: ApplyResult) -> Message:
         """Return a `DeleteResponse`."""
         written = _write_result(result)
-        served = self.services.responses.served(replica, STRONG, self._delete.session, written.revision)
-        return DeleteResponse(found=written.existed, revision=written.revision, served=served)
+        request = self._delete
+        revision = written.revision
+        served = self.services.responses.served(replica, STRONG, request.session, revision)
+        is_unknown = not written.existed and may_have_overtaken(
+            self.services, replica.shard, request.session, request.seen, request.key, revision
+        )
+        return DeleteResponse(
+            found=written.existed, found_unknown=is_unknown, revision=revision, served=served
+        )
 
 
 class ChangeTtl(Put):

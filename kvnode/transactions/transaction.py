@@ -18,7 +18,7 @@ from kvnode.errors import InvalidRequest, KvnodeError
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing import session
 from kvnode.routing.operation import Operation, Services
-from kvnode.routing.own_writes import AwaitBeforeDelete, AwaitOwnWrites, own_writes
+from kvnode.routing.own_writes import AwaitBeforeDelete, AwaitOwnWrites, may_have_overtaken, own_writes
 from kvnode.routing.planner import Forward, Read, Serve, WaitForLeader
 from kvnode.routing.reads import ShardRead
 from kvnode.routing.responses import add_text
@@ -125,9 +125,9 @@ class Transaction(Operation[bytes]):
             self.advance()
         elif not (self.has_large_token and self.defers_response(self._on_response, response)):
             self.services.work_queue.charge(session.work_of(self._request.session))
-            self.finish(
-                response if isinstance(response, bytes) else _complete(self._request, response).encode()
-            )
+            if not isinstance(response, bytes):
+                response = _complete(self.services, self._request, response).encode()
+            self.finish(response)
 
     def fail(self, error: KvnodeError) -> None:
         """End the transaction with the error, unless an earlier attempt has executed it."""
@@ -147,13 +147,22 @@ class Transaction(Operation[bytes]):
             self.services.contention.release(self._request.turn)
 
 
-def _complete(request: TxnRequest, response: TxnResponse) -> TxnResponse:
-    """Add the text fields, and make the last session token cover the request's token and all shards."""
+def _complete(services: Services, request: TxnRequest, response: TxnResponse) -> TxnResponse:
+    """Add the fields that are not stored, and make the last token cover the request's and all shards."""
+    operations = request.then if response.succeeded else request.otherwise
+    if request.seen or len(request.session):
+        for operation, result in zip(operations, response.results, strict=False):
+            if operation.delete is not None and result.delete is not None and not result.delete.found:
+                key = operation.delete.key
+                shard = services.shard_map.shard_of(key)
+                seen = session.position_in(request.seen, shard)
+                result.delete.found_unknown = may_have_overtaken(
+                    services, shard, request.session, seen, key, result.delete.revision
+                )
     if len(response.served) > 1 or (response.served and len(request.session)):
         tokens = [served.session for served in response.served]
         response.served[-1].session = session.merge([request.session, *tokens])
     if request.text:
-        operations = request.then if response.succeeded else request.otherwise
         for operation, result in zip(operations, response.results, strict=False):
             if result.get is not None:
                 add_text(result.get, b"" if operation.get is None else operation.get.key)
@@ -197,7 +206,7 @@ class _Transact(StrongWrite):
         if response.read_at:
             response.read_at[0].shard = replica.shard
         response.served.append(self.services.responses.served(replica, STRONG, b""))
-        return _complete(self._txn, response)
+        return _complete(self.services, self._txn, response)
 
 
 class _ReadOneShard(ShardRead[TxnResponse | bytes | None]):

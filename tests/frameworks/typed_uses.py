@@ -14,8 +14,7 @@ async def strong_results_have_no_missing_fields(kv: kvclient.AsyncClient, level:
     assert_type((await kv.increment("n", consistency=Consistency.STRONG)).value, int)
     assert_type((await kv.increment("n", consistency="eventual", acks=2)).value, int | None)
     assert_type((await kv.increment("n", consistency=level)).value, int | None)
-    assert_type((await kv.delete("n")).found, bool)
-    assert_type((await kv.delete("n", consistency=level)).found, bool | None)
+    assert_type((await kv.delete("n")).found, bool | None)
 
 
 def result_classes_need_no_type_argument(kv: kvclient.Client) -> list[IncrementResult]:

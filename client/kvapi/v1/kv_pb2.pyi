@@ -371,20 +371,22 @@ class DeleteRequest(_message.Message):
     def __init__(self, key: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key_text: _Optional[str] = ..., text: bool = ..., if_revision: _Optional[int] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., previous: bool = ..., seen: _Optional[_Union[SessionPosition, _Mapping]] = ...) -> None: ...
 
 class DeleteResponse(_message.Message):
-    __slots__ = ("found", "revision", "operation_id", "acks", "previous", "served")
+    __slots__ = ("found", "revision", "operation_id", "acks", "previous", "found_unknown", "served")
     FOUND_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
     OPERATION_ID_FIELD_NUMBER: _ClassVar[int]
     ACKS_FIELD_NUMBER: _ClassVar[int]
     PREVIOUS_FIELD_NUMBER: _ClassVar[int]
+    FOUND_UNKNOWN_FIELD_NUMBER: _ClassVar[int]
     SERVED_FIELD_NUMBER: _ClassVar[int]
     found: bool
     revision: int
     operation_id: str
     acks: int
     previous: GetResponse
+    found_unknown: bool
     served: Served
-    def __init__(self, found: bool = ..., revision: _Optional[int] = ..., operation_id: _Optional[str] = ..., acks: _Optional[int] = ..., previous: _Optional[_Union[GetResponse, _Mapping]] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
+    def __init__(self, found: bool = ..., revision: _Optional[int] = ..., operation_id: _Optional[str] = ..., acks: _Optional[int] = ..., previous: _Optional[_Union[GetResponse, _Mapping]] = ..., found_unknown: bool = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class DeletePrefixRequest(_message.Message):
     __slots__ = ("prefix", "prefix_text", "all_keys", "paged", "page_token", "session", "request", "seen")

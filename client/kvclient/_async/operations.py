@@ -368,28 +368,6 @@ class AsyncOperations:
             key, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl, if_revision=expected, timeout=timeout
         )
 
-    @overload
-    async def delete(
-        self,
-        key: StrOrBytes,
-        *,
-        consistency: StrongConsistency = Consistency.STRONG,
-        if_revision: int | None = None,
-        acks: int | None = None,
-        timeout: Duration | None = None,
-    ) -> types.DeleteResult[bool]: ...
-
-    @overload
-    async def delete(
-        self,
-        key: StrOrBytes,
-        *,
-        consistency: WriteConsistency,
-        if_revision: int | None = None,
-        acks: int | None = None,
-        timeout: Duration | None = None,
-    ) -> types.DeleteResult: ...
-
     async def delete(
         self,
         key: StrOrBytes,
@@ -456,7 +434,7 @@ class AsyncOperations:
                 keys.
 
         Returns:
-            The number of keys that existed. Eventual deletes cannot know that, so they all count.
+            The number of keys that existed. A delete counts if it cannot know that (`DeleteResult.found`).
 
         Raises:
             InvalidArgument: A key is invalid. Nothing was deleted.
@@ -493,7 +471,7 @@ class AsyncOperations:
             timeout: Seconds for each page of keys. None uses the client's default.
 
         Returns:
-            The number of deleted keys.
+            The number of deleted keys. For a strong deletion, these are the deletions that a watch reports.
 
         Raises:
             KvError: The error of the page that failed. Call the method again to delete the rest.

@@ -93,7 +93,7 @@ def delete_many(
         if isinstance(result, KvError):
             raise result
         # An eventual delete does not report whether it found the key.
-        deleted += result.found or consistency is Consistency.EVENTUAL
+        deleted += result.found or result.found_unknown or consistency is Consistency.EVENTUAL
     return deleted
 
 

@@ -369,28 +369,6 @@ class Operations:
             key, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl, if_revision=expected, timeout=timeout
         )
 
-    @overload
-    def delete(
-        self,
-        key: StrOrBytes,
-        *,
-        consistency: StrongConsistency = Consistency.STRONG,
-        if_revision: int | None = None,
-        acks: int | None = None,
-        timeout: Duration | None = None,
-    ) -> types.DeleteResult[bool]: ...
-
-    @overload
-    def delete(
-        self,
-        key: StrOrBytes,
-        *,
-        consistency: WriteConsistency,
-        if_revision: int | None = None,
-        acks: int | None = None,
-        timeout: Duration | None = None,
-    ) -> types.DeleteResult: ...
-
     def delete(
         self,
         key: StrOrBytes,
@@ -457,7 +435,7 @@ class Operations:
                 keys.
 
         Returns:
-            The number of keys that existed. Eventual deletes cannot know that, so they all count.
+            The number of keys that existed. A delete counts if it cannot know that (`DeleteResult.found`).
 
         Raises:
             InvalidArgument: A key is invalid. Nothing was deleted.
@@ -494,7 +472,7 @@ class Operations:
             timeout: Seconds for each page of keys. None uses the client's default.
 
         Returns:
-            The number of deleted keys.
+            The number of deleted keys. For a strong deletion, these are the deletions that a watch reports.
 
         Raises:
             KvError: The error of the page that failed. Call the method again to delete the rest.

@@ -342,7 +342,7 @@ def delete(
         return Result({"deleted": deleted}, [f"deleted  {count_text(deleted, 'key')}"])
     with open_client(context) as client, _session(client, session) as target:
         result = target.delete(name, consistency=consistency.value, acks=acks, if_revision=if_revision)
-    text = f"deleted  revision {result.revision}" if result.found else "did not exist"
+    text = f"deleted  revision {result.revision}" if result else "did not exist"
     return _write_result(context, name, result, text, found=result.found)
 
 

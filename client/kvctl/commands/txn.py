@@ -157,7 +157,7 @@ def _outcome_text(context: Context, operation: Operation, outcome: Any) -> str:
     if operation.verb == "put":
         return f"ok  revision {outcome.revision}"
     if operation.verb == "delete":
-        return f"deleted  revision {outcome.revision}" if outcome.found else "did not exist"
+        return f"deleted  revision {outcome.revision}" if outcome else "did not exist"
     if operation.verb == "increment":
         remark = "out of bounds" if outcome.out_of_bounds else f"revision {outcome.revision}"
         return f"{outcome.value}  {remark}"

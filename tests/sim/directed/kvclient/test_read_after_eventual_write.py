@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from kvclient import AsyncClient, Delete, Get, Put, Range, Unavailable, Value
+from kvclient import AsyncClient, Consistency, Delete, Get, Put, Range, Unavailable, Value
+from kvclient._requests import delete_call
 from kvclient._session import _PRUNED_FROM, NAMED_IN_RANGES_MAX
 from kvnode.routing.own_writes import DELETE_WAIT_MAX
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
@@ -219,6 +220,48 @@ async def test_strong_delete_replaces_a_stranded_write(
     await bring_back(cluster, origin)
     await asyncio.sleep(OUTAGE_S)
     assert await kv.get("key/") is None
+
+
+RESULTS: dict[str, Callable[[AsyncClient, str], Awaitable[Any]]] = {
+    "delete": DELETES["delete"],
+    "delete in a transaction": _txn_delete,
+}
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("in_session", [False, True])
+@pytest.mark.parametrize("delete", RESULTS)
+@pytest.mark.parametrize("key", [key_in(0, 2), key_in(1, 2)])
+@on_simulated_cluster(shards=2)
+async def test_delete_of_a_stranded_write_does_not_report_a_missing_key(
+    cluster: SimulatedCluster, kv: AsyncClient, key: str, delete: str, in_session: bool
+) -> None:
+    """One of the two keys makes the transaction span both shards."""
+    async with await cluster.client() as other:
+        writer: Any = other.session() if in_session else kv
+        origin = await strand(cluster, writer, key + "a", key + "b")
+        deleter: Any = kv.session(writer.token_text) if in_session else kv
+        result = await RESULTS[delete](deleter, key + "a")
+        assert (bool(result), result.found) == (True, None)
+        assert await deleter.delete_many([key + "b", key + "never written"]) == 1
+        await bring_back(cluster, origin)
+        await asyncio.sleep(OUTAGE_S)
+        assert (await RESULTS[delete](deleter, key + "a")).found is False
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster(shards=1)
+async def test_retry_of_a_delete_does_not_report_a_missing_key_after_the_write_has_arrived(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    origin = await strand(cluster, kv, "key")
+    call = delete_call(b"key", Consistency.STRONG, None, None)
+    first = await kv._execute(call, None)
+    assert first.found_unknown
+    await bring_back(cluster, origin)
+    await asyncio.sleep(OUTAGE_S)
+    retried = await cluster.stub(origin).Delete(call.request, timeout=2)
+    assert (retried.revision, retried.found_unknown) == (first.revision, True)
 
 
 @asynccontextmanager
