@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, Consistency, Delete, Get, Put, Range, Unavailable, Value
 from kvclient._requests import delete_call
 from kvclient._session import _PRUNED_FROM, NAMED_IN_RANGES_MAX
@@ -262,6 +263,11 @@ async def test_retry_of_a_delete_does_not_report_a_missing_key_after_the_write_h
     await asyncio.sleep(OUTAGE_S)
     retried = await cluster.stub(origin).Delete(call.request, timeout=2)
     assert (retried.revision, retried.found_unknown) == (first.revision, True)
+    other = kv_pb2.DeleteRequest(key=b"other", request=call.request.request)
+    other.request.sequence += 1
+    batch = kv_pb2.BatchRequest(operations=[{"delete": call.request}, {"delete": other}])
+    results = (await cluster.stub(cluster.leader().name).Batch(batch, timeout=2)).results
+    assert [result.delete.found_unknown for result in results] == [True, False]
 
 
 @asynccontextmanager
