@@ -258,6 +258,7 @@ class DeleteResult:
 
     An eventual delete never knows it. A strong delete does not know it if the key is not in the log while an
     eventual write of it by the same client or session is still pending, for example on a failed node.
+    A session's token cannot name keys, so while it has such writes, this may affect other missing keys too.
     """
     revision: int
     """The log index of the delete. It is 0 for an eventual delete."""

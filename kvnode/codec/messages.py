@@ -2713,6 +2713,7 @@ class DeleteRequest(protobuf.Message):
         "if_revision",
         "key",
         "key_text",
+        "overtakes",
         "previous",
         "request",
         "seen",
@@ -2735,6 +2736,7 @@ class DeleteRequest(protobuf.Message):
         request: RequestId | None = None,
         previous: bool = False,
         seen: SessionPosition | None = None,
+        overtakes: bool = False,
     ) -> None:
         self.key = key
         self.consistency = consistency
@@ -2746,6 +2748,7 @@ class DeleteRequest(protobuf.Message):
         self.request = request
         self.previous = previous
         self.seen = seen
+        self.overtakes = overtakes
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -2769,6 +2772,8 @@ class DeleteRequest(protobuf.Message):
             protobuf.write_boolean(out, 9, self.previous)
         if self.seen is not None:
             protobuf.write_blob(out, 10, self.seen.encode())
+        if self.overtakes:
+            protobuf.write_boolean(out, 11, self.overtakes)
         return out.getvalue()
 
     @staticmethod
@@ -2806,6 +2811,8 @@ class DeleteRequest(protobuf.Message):
                 decoded.previous = reader.boolean()
             elif tag == 82 and decoded.seen is None:
                 decoded.seen = SessionPosition.read(reader, reader.enter())
+            elif tag == 88:
+                decoded.overtakes = reader.boolean()
             else:
                 raise UnusualEncoding
         reader.leave(end)

@@ -7,7 +7,7 @@ it should build on, because a strong write supersedes the eventual puts that rea
 
 An unconditional delete does not depend on those writes, and must succeed without them: a failed node or a
 full store may hold them back, and deletes are what frees a store. It waits for a moment, so that its result
-is usually known. If it has overtaken a write, the result says that it cannot tell whether the key existed.
+is usually known. If it overtakes a write, its log entry says so, and the stored result is "unknown".
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Final
 
 from kvcommon.key_text import quote_key
 from kvnode import limits, rules
-from kvnode.codec.messages import AwaitedWrite, RangeRequest, SessionPosition
+from kvnode.codec.messages import AwaitedWrite, DeleteRequest, RangeRequest, SessionPosition
 from kvnode.errors import KvnodeError, Unavailable, WouldBlock
 from kvnode.observability.stages import ADMISSION
 from kvnode.protocol.eventual.seen import origin_of
@@ -28,7 +28,7 @@ from kvnode.routing.operation import Operation, Services
 from kvnode.routing.planner import Forward, Serve, WaitForLeader
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.replica import Replica
-from kvnode.types import EVENTUAL, Index, NodeName, Seconds, Shard
+from kvnode.types import EVENTUAL, NodeName, Seconds, Shard
 
 DELETE_WAIT_MAX: Final[Seconds] = 0.3
 """The time after which a delete replaces its client's pending write, which then never becomes visible."""
@@ -52,19 +52,6 @@ def own_writes(
         keys: The keys whose state the request uses.
         ranges: The ranges that the request reads.
     """
-    replica = services.local.replicas.get(shard)
-    named = _named_writes(services, shard, token, client, keys, ranges)
-    return [each for each in named if not _is_applied(replica, each)]
-
-
-def _named_writes(
-    services: Services,
-    shard: Shard,
-    token: bytes,
-    client: SessionPosition | None,
-    keys: dict[bytes, None],
-    ranges: Sequence[Interval] = (),
-) -> list[AwaitedWrite]:
     found: list[AwaitedWrite] = []
     if client is not None and client.shard == shard and client.generation == services.shard_map.generation:
         for each in client.awaited[: limits.AWAITED_WRITES_MAX]:
@@ -77,25 +64,8 @@ def _named_writes(
         elif write.keys:
             written = [key for key in keys if not session.filter_of(key) & ~write.keys]
             found += [AwaitedWrite(key=key, write=write) for key in written]
-    return found[: limits.AWAITED_WRITES_MAX]
-
-
-def may_have_overtaken(
-    services: Services, shard: Shard, token: bytes, client: SessionPosition | None, key: bytes, at: Index
-) -> bool:
-    """Return False if the client's eventual writes of a key precede its delete at the revision `at`.
-
-    This uses only replicated state, so it also holds for a retry that gets a stored result.
-    """
     replica = services.local.replicas.get(shard)
-    for each in _named_writes(services, shard, token, client, {key: None}):
-        if not _is_applied(replica, each):
-            return True
-        if replica is not None and (write := each.write) is not None:
-            superseded = replica.machine.eventual.superseded.find(origin_of(write), write.sequence)
-            if superseded is not None and superseded.revision >= at:
-                return True
-    return False
+    return [each for each in found[: limits.AWAITED_WRITES_MAX] if not _is_applied(replica, each)]
 
 
 def _is_applied(replica: Replica | None, awaited: AwaitedWrite) -> bool:
@@ -188,19 +158,38 @@ class AwaitBeforeDelete(AwaitOwnWrites):
     """Waits for at most `DELETE_WAIT_MAX` and half of the request's time, and succeeds in any case."""
 
     def __init__(
-        self, services: Services, context: RequestContext, shard: Shard, awaited: list[AwaitedWrite]
+        self,
+        services: Services,
+        context: RequestContext,
+        shard: Shard,
+        awaited: list[AwaitedWrite],
+        deletes: list[DeleteRequest],
     ) -> None:
+        """Create the wait. It sets `overtakes` in those of `deletes` whose keys' writes have not arrived."""
         now = services.driver.time()
         until = now + min(DELETE_WAIT_MAX, (context.deadline - now) / 2)
         local = services.local
-        # The write of a failed node will not arrive, and a prefix deletion would wait for it in each shard.
-        expected = [
-            each
-            for each in awaited
-            if each.write is not None
-            and (each.write.node == local.me or local.is_responsive(each.write.node))
-        ]
+        expected: list[AwaitedWrite] = []
+        self._stranded: list[AwaitedWrite] = []
+        """The writes of failed nodes. A prefix deletion would wait for them in each shard."""
+        for each in awaited:
+            node = local.me if each.write is None else each.write.node
+            is_stranded = shard in local.replicas and node != local.me and not local.is_responsive(node)
+            (self._stranded if is_stranded else expected).append(each)
         super().__init__(services, context.with_deadline(until), shard, expected)
+        self._deletes = deletes
+
+    def finish(self, result: None) -> None:
+        """Mark the deletes that overtake a write, and let them proceed."""
+        replica = self.services.local.replicas.get(self._shard)
+        missing = {
+            each.key
+            for each in self._writes + self._stranded
+            if replica is None or replica.installing or not are_settled(self.services, replica, [each])
+        }
+        for delete in self._deletes:
+            delete.overtakes = delete.overtakes or delete.key in missing
+        super().finish(None)
 
     def fail(self, error: KvnodeError) -> None:
         """Let the delete proceed, unless it must leave its batch in order to wait."""

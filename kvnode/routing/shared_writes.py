@@ -28,7 +28,7 @@ from kvnode.grpc_status import from_operation_error
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
 from kvnode.routing.operation import Operation, Services
-from kvnode.routing.own_writes import may_have_overtaken, own_writes
+from kvnode.routing.own_writes import own_writes
 from kvnode.routing.planner import Forward, Serve
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.apply_result import ApplyResult, BatchApplied
@@ -115,7 +115,7 @@ class SharedWrites(Operation[list[Outcome]]):
                 continue
             request = self._requests[number]
             is_same = written.revision == last.revision and request.session == last_token
-            if not is_same or (isinstance(request, DeleteRequest) and not (written.existed and last.existed)):
+            if not is_same or (written.existed != last.existed and isinstance(request, DeleteRequest)):
                 last = written
                 last_token = request.session
                 encoded = self._result_of(replica, request, written).encode()
@@ -129,11 +129,7 @@ class SharedWrites(Operation[list[Outcome]]):
         served = self.services.responses.served(replica, STRONG, request.session, revision)
         if isinstance(request, PutRequest):
             return BatchResult(put=PutResponse(revision=revision, served=served))
-        response = DeleteResponse(found=written.existed, revision=revision, served=served)
-        response.found_unknown = not written.existed and may_have_overtaken(
-            self.services, self._shard, request.session, request.seen, request.key, revision
-        )
-        return BatchResult(delete=response)
+        return BatchResult(delete=DeleteResponse(found=written.existed, revision=revision, served=served))
 
     def _on_forwarded(self, response: bytes) -> None:
         outcomes: list[Outcome] = []

@@ -33,7 +33,7 @@ from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
 from kvnode.routing.operation import Operation, Services
-from kvnode.routing.own_writes import AwaitBeforeDelete, AwaitOwnWrites, may_have_overtaken, own_writes
+from kvnode.routing.own_writes import AwaitBeforeDelete, AwaitOwnWrites, own_writes
 from kvnode.routing.planner import Forward, Serve, WaitForLeader, WaitForLock
 from kvnode.routing.responses import add_text
 from kvnode.runtime.request_context import RequestContext
@@ -110,8 +110,7 @@ class StrongWrite(Operation[bytes]):
             return
         plan = self.services.planner.plan_write(self._shard, self.locks_in)
         if self.awaited and isinstance(plan, (Serve, WaitForLock)):
-            kind = AwaitBeforeDelete if self.deletes_awaited else AwaitOwnWrites
-            self.run(kind(self.services, self.context, self._shard, self.awaited), self._on_arrived)
+            self.run(self._wait_for_own(self.awaited), self._on_arrived)
         elif isinstance(plan, Serve):
             self.propose(plan.replica, self.command())
         elif isinstance(plan, Forward):
@@ -126,6 +125,12 @@ class StrongWrite(Operation[bytes]):
             self._priority = self._priority or locks.new_priority()
             until_free = partial(locks.until_free, plan.replica, plan.wanted, self.context, self._priority)
             self.wait(until_free, partial(self._on_turn, plan.replica))
+
+    def _wait_for_own(self, awaited: list[AwaitedWrite]) -> AwaitOwnWrites:
+        if not self.deletes_awaited:
+            return AwaitOwnWrites(self.services, self.context, self._shard, awaited)
+        deletes = [self._request] if isinstance(self._request, DeleteRequest) else []
+        return AwaitBeforeDelete(self.services, self.context, self._shard, awaited, deletes)
 
     def _on_arrived(self, _: None) -> None:
         self.awaited = None
@@ -222,23 +227,26 @@ class Delete(StrongWrite):
         return Locks(writes=(self._delete.key,))
 
     def command(self) -> Command:
-        """Return a `DeleteCommand`."""
+        """Return a `DeleteCommand`, or a transaction, whose stored result can also be "unknown"."""
         request = self._delete
+        if request.overtakes and request.if_revision is None:
+            branch = [BatchOperation(delete=DeleteRequest(key=request.key, overtakes=True))]
+            part = TransactionPart(then=branch, after=self.after)
+            return Command(transact=TransactCommand(part=part), request=request.request)
         delete = DeleteCommand(key=request.key, if_revision=request.if_revision)
         return Command(delete=delete, after=self.after, request=request.request)
 
     def response(self, replica: Replica, result: ApplyResult) -> Message:
         """Return a `DeleteResponse`."""
-        written = _write_result(result)
-        request = self._delete
-        revision = written.revision
-        served = self.services.responses.served(replica, STRONG, request.session, revision)
-        is_unknown = not written.existed and may_have_overtaken(
-            self.services, replica.shard, request.session, request.seen, request.key, revision
-        )
-        return DeleteResponse(
-            found=written.existed, found_unknown=is_unknown, revision=revision, served=served
-        )
+        if isinstance(result, WriteResult):
+            response = DeleteResponse(found=result.existed, revision=result.revision)
+        elif (stored := only_result(result).delete) is not None:
+            response = stored
+        else:
+            raise reused_request_id()
+        token = self._delete.session
+        response.served = self.services.responses.served(replica, STRONG, token, response.revision)
+        return response
 
 
 class ChangeTtl(Put):

@@ -365,7 +365,10 @@ class ReadSet:
                 version = self._version(operation.delete.key)
                 self._reserve_write(operation.delete.key, 0, version)
                 found = version is not None and version.value is not None
-                result = BatchResult(delete=DeleteResponse(found=found, revision=revision))
+                is_unknown = operation.delete.overtakes and not found
+                result = BatchResult(
+                    delete=DeleteResponse(found=found, found_unknown=is_unknown, revision=revision)
+                )
             elif operation.increment is not None:
                 result = BatchResult(increment=self._increment(operation.increment, revision))
             else:

@@ -18,7 +18,7 @@ from kvnode.errors import InvalidRequest, KvnodeError
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing import session
 from kvnode.routing.operation import Operation, Services
-from kvnode.routing.own_writes import AwaitBeforeDelete, AwaitOwnWrites, may_have_overtaken, own_writes
+from kvnode.routing.own_writes import AwaitBeforeDelete, AwaitOwnWrites, own_writes
 from kvnode.routing.planner import Forward, Read, Serve, WaitForLeader
 from kvnode.routing.reads import ShardRead
 from kvnode.routing.responses import add_text
@@ -70,9 +70,12 @@ class Transaction(Operation[bytes]):
             if awaited := own_writes(self.services, shard, token, seen, keys, locks_of(part).ranges):
                 self._own_writes.append(AwaitOwnWrites(self.services, self.context, shard, awaited))
             operations = part.then + part.otherwise
-            deleted = dict.fromkeys([each.delete.key for each in operations if each.delete is not None])
+            deletes = [each.delete for each in operations if each.delete is not None]
+            deleted = dict.fromkeys([each.key for each in deletes])
             if awaited := own_writes(self.services, shard, token, seen, deleted):
-                self._own_writes.append(AwaitBeforeDelete(self.services, self.context, shard, awaited))
+                self._own_writes.append(
+                    AwaitBeforeDelete(self.services, self.context, shard, awaited, deletes)
+                )
 
     def advance(self) -> None:
         """Run the transaction in the cheapest way that has not failed yet."""
@@ -125,9 +128,9 @@ class Transaction(Operation[bytes]):
             self.advance()
         elif not (self.has_large_token and self.defers_response(self._on_response, response)):
             self.services.work_queue.charge(session.work_of(self._request.session))
-            if not isinstance(response, bytes):
-                response = _complete(self.services, self._request, response).encode()
-            self.finish(response)
+            self.finish(
+                response if isinstance(response, bytes) else _complete(self._request, response).encode()
+            )
 
     def fail(self, error: KvnodeError) -> None:
         """End the transaction with the error, unless an earlier attempt has executed it."""
@@ -147,22 +150,13 @@ class Transaction(Operation[bytes]):
             self.services.contention.release(self._request.turn)
 
 
-def _complete(services: Services, request: TxnRequest, response: TxnResponse) -> TxnResponse:
-    """Add the fields that are not stored, and make the last token cover the request's and all shards."""
-    operations = request.then if response.succeeded else request.otherwise
-    if request.seen or len(request.session):
-        for operation, result in zip(operations, response.results, strict=False):
-            if operation.delete is not None and result.delete is not None and not result.delete.found:
-                key = operation.delete.key
-                shard = services.shard_map.shard_of(key)
-                seen = session.position_in(request.seen, shard)
-                result.delete.found_unknown = may_have_overtaken(
-                    services, shard, request.session, seen, key, result.delete.revision
-                )
+def _complete(request: TxnRequest, response: TxnResponse) -> TxnResponse:
+    """Add the text fields, and make the last session token cover the request's token and all shards."""
     if len(response.served) > 1 or (response.served and len(request.session)):
         tokens = [served.session for served in response.served]
         response.served[-1].session = session.merge([request.session, *tokens])
     if request.text:
+        operations = request.then if response.succeeded else request.otherwise
         for operation, result in zip(operations, response.results, strict=False):
             if result.get is not None:
                 add_text(result.get, b"" if operation.get is None else operation.get.key)
@@ -206,7 +200,7 @@ class _Transact(StrongWrite):
         if response.read_at:
             response.read_at[0].shard = replica.shard
         response.served.append(self.services.responses.served(replica, STRONG, b""))
-        return _complete(self.services, self._txn, response)
+        return _complete(self._txn, response)
 
 
 class _ReadOneShard(ShardRead[TxnResponse | bytes | None]):

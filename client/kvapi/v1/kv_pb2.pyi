@@ -347,7 +347,7 @@ class GetResponse(_message.Message):
     def __init__(self, found: bool = ..., value: _Optional[bytes] = ..., revision: _Optional[int] = ..., create_revision: _Optional[int] = ..., version: _Optional[int] = ..., hlc: _Optional[int] = ..., tentative: bool = ..., key_text: _Optional[str] = ..., value_text: _Optional[str] = ..., ttl_ms: _Optional[int] = ..., lease: _Optional[int] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class DeleteRequest(_message.Message):
-    __slots__ = ("key", "consistency", "key_text", "text", "if_revision", "acks", "session", "request", "previous", "seen")
+    __slots__ = ("key", "consistency", "key_text", "text", "if_revision", "acks", "session", "request", "previous", "seen", "overtakes")
     KEY_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
     KEY_TEXT_FIELD_NUMBER: _ClassVar[int]
@@ -358,6 +358,7 @@ class DeleteRequest(_message.Message):
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     PREVIOUS_FIELD_NUMBER: _ClassVar[int]
     SEEN_FIELD_NUMBER: _ClassVar[int]
+    OVERTAKES_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     consistency: Consistency
     key_text: str
@@ -368,7 +369,8 @@ class DeleteRequest(_message.Message):
     request: RequestId
     previous: bool
     seen: SessionPosition
-    def __init__(self, key: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key_text: _Optional[str] = ..., text: bool = ..., if_revision: _Optional[int] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., previous: bool = ..., seen: _Optional[_Union[SessionPosition, _Mapping]] = ...) -> None: ...
+    overtakes: bool
+    def __init__(self, key: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key_text: _Optional[str] = ..., text: bool = ..., if_revision: _Optional[int] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., previous: bool = ..., seen: _Optional[_Union[SessionPosition, _Mapping]] = ..., overtakes: bool = ...) -> None: ...
 
 class DeleteResponse(_message.Message):
     __slots__ = ("found", "revision", "operation_id", "acks", "previous", "found_unknown", "served")

@@ -244,20 +244,37 @@ async def test_delete_of_a_stranded_write_does_not_report_a_missing_key(
         deleter: Any = kv.session(writer.token_text) if in_session else kv
         result = await RESULTS[delete](deleter, key + "a")
         assert (bool(result), result.found) == (True, None)
+        assert (await RESULTS[delete](deleter, key + "a")).found is False
         assert await deleter.delete_many([key + "b", key + "never written"]) == 1
         await bring_back(cluster, origin)
         await asyncio.sleep(OUTAGE_S)
         assert (await RESULTS[delete](deleter, key + "a")).found is False
 
 
-@pytest.mark.interpreted
-@on_simulated_cluster(shards=1)
-async def test_retry_of_a_delete_does_not_report_a_missing_key_after_the_write_has_arrived(
+@on_simulated_cluster(nodes=5, shards=8)
+async def test_result_of_a_delete_is_known_on_a_node_without_the_replica(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    origin = await strand(cluster, kv, "key")
+    keys = [key_in(shard, 8) for shard in range(8)]
+    await kv.put_many(dict.fromkeys(keys, "v"), consistency="eventual")
+    for expected in (True, False):
+        result = await kv.txn().then(*map(Delete, keys)).commit()
+        assert [getattr(each, "found", None) for each in result.results] == [expected] * len(keys)
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("in_session", [False, True])
+@on_simulated_cluster(shards=1)
+async def test_retry_of_a_delete_does_not_report_a_missing_key_after_the_write_has_arrived(
+    cluster: SimulatedCluster, kv: AsyncClient, in_session: bool
+) -> None:
+    other = await cluster.client()
+    writer: Any = other.session() if in_session else kv
+    origin = await strand(cluster, writer, "key", "later")
+    deleter: Any = kv.session(writer.token_text) if in_session else kv
+    await other.close()
     call = delete_call(b"key", Consistency.STRONG, None, None)
-    first = await kv._execute(call, None)
+    first = await deleter._execute(call, None)
     assert first.found_unknown
     await bring_back(cluster, origin)
     await asyncio.sleep(OUTAGE_S)
