@@ -23,6 +23,7 @@ BENCHMARKS = {
     "etcd-migration": "the pause of a migration from etcd",
     "expensive": "a search for the valid requests that take the most time and memory",
     "failover": "the outage of strong writes after a leader is killed",
+    "fairness": "a light client beside one that overloads the cluster, compared with etcd",
     "generator": "the CPU time of the load generator of kvctl bench",
     "idle": "the CPU time and memory of idle nodes",
     "leases": "key expiry, leases and locks",

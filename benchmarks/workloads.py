@@ -180,6 +180,9 @@ PUT = Workload(
     _kvnode("Put", lambda n: _put(key(n))),
     Requests("/etcdserverpb.KV/Put", lambda n: _etcd_put(key(n))),
 )
+EVENTUAL_PUT = Workload(
+    "eventual put", _kvnode("Put", lambda n: _put(key(n), consistency=kv_pb2.CONSISTENCY_EVENTUAL)), None
+)
 GET = Workload("get", _get(), _etcd_range(lambda n: field(1, key(n)), 1))
 TWO_KEYS = _transaction("transaction, two keys", _pair)
 

@@ -45,6 +45,7 @@ class ErrorKind(StrEnum):
     NO_USER = "no_user"
     NOT_EMPTY = "not_empty"
     NOT_LEADER = "not_leader"
+    RESPONSES = "responses"
     RESUME = "resume"
     SESSION_EXPIRED = "session_expired"
     TOO_LARGE = "too_large"

@@ -12,57 +12,18 @@ from typing import Final
 from kvnode.errors import Overloaded
 
 
+def reached(limit: int, what: str, *, shard: int | None = None, node: str | None = None) -> Overloaded:
+    """Return the error for a request that finds a limit reached."""
+    where = {name: value for name, value in (("shard", shard), ("node", node)) if value is not None}
+    location = "".join(f"{name} {value}: " for name, value in where.items())
+    advice = f"try again in {Overloaded.retry_after_ms} ms"
+    return Overloaded(f"{location}{limit} {what}, which is the maximum; {advice}", **where)
+
+
 def admit(count: int, limit: int, what: str, *, shard: int | None = None, node: str | None = None) -> None:
     """Raise `Overloaded` if `count`, which includes the new request, exceeds `limit`."""
     if count > limit:
-        where = {name: value for name, value in (("shard", shard), ("node", node)) if value is not None}
-        location = ", ".join(f"{name} {value}" for name, value in where.items())
-        raise Overloaded(f"{location}: {limit} {what}, which is the maximum", **where)
-
-
-def forwarded_response_size_bytes_max() -> int:
-    """Return the size of the largest response that fits into a message to a peer."""
-    return PEER_MESSAGE_SIZE_BYTES_MAX - 2 * RELAY_MESSAGE_SIZE_BYTES
-
-
-def fits_reserve(held: int, total: int, limit: int) -> bool:
-    """Return True if a user may hold `held` of a shared `total` that exceeds `limit` (invariant 21)."""
-    return held <= limit // 16 and total <= 2 * limit
-
-
-class SharedLimit:
-    """A counter for a shared resource, with a reserve for users who hold little of it (invariant 21).
-
-    Any caller may use the whole limit. Above the limit, a user may still hold up to a sixteenth of it, until
-    the total reaches twice the limit. `user` is empty for nodes and anonymous callers, which have no reserve.
-    """
-
-    def __init__(self, what: str, *, shard: int | None = None, node: str | None = None) -> None:
-        self.total = 0
-        self._by_user: dict[str, int] = {}
-        self._what = what
-        self._shard = shard
-        self._node = node
-
-    def acquire(self, user: str, limit: int, amount: int = 1) -> None:
-        """Add `amount` for the user. Raise `Overloaded` if it fits in neither the limit nor the reserve."""
-        held = self.held_by(user) + amount
-        total = self.total + amount
-        if total > limit and not (user and fits_reserve(held, total, limit)):
-            admit(total, limit, self._what, shard=self._shard, node=self._node)
-        self._by_user[user] = held
-        self.total = total
-
-    def held_by(self, user: str) -> int:
-        """Return the amount that is counted for the user."""
-        return self._by_user.get(user, 0)
-
-    def release(self, user: str, amount: int = 1) -> None:
-        """Subtract an amount that `acquire` added for the user."""
-        self.total -= amount
-        self._by_user[user] -= amount
-        if not self._by_user[user]:
-            del self._by_user[user]
+        raise reached(limit, what, shard=shard, node=node)
 
 
 VALUE_SIZE_BYTES_MAX: Final = 1536 * 1024
@@ -114,8 +75,8 @@ When a read does not fit, all unfinished reads fail with OVERLOADED, and the cli
 """
 BATCH_RANGES_MAX: Final = 16
 """The ranges of one batch that run at a time. This bounds the batch's share of one event loop iteration."""
-SMALL_REQUEST_FIELDS_MAX: Final = 32
-"""A batch or a transaction with more top-level fields is large. Each operation or comparison is one field."""
+SMALL_REQUEST_OPERATIONS_MAX: Final = 32
+"""A request with more operations is large, and its flow's small requests do not queue behind it."""
 BATCH_SHARED_WRITES_SIZE_BYTES: Final = 256 * 1024
 """The size of keys and values after which a batch's further writes to a shard take another log entry."""
 BATCH_SHARED_GETS_SIZE_BYTES: Final = 64 * 1024
@@ -192,18 +153,9 @@ PARKED_SIZE_BYTES_FREE: Final = 8 * 1024
 """The bytes of each request that are not counted, so that large requests cannot keep small ones from parking.
 """
 FORWARDS_IN_FLIGHT_MAX = 4_096
-"""The requests that one node has forwarded or that wait for a leader.
+"""The requests that one node has forwarded, that it serves for other nodes, or that wait for a leader.
 
 Lease renewals and parked reads have their own limits.
-"""
-FORWARDS_PER_PEER_MAX = 1_000
-"""The forwarded requests in flight to one peer.
-
-This is fewer than an idle peer admits. The rest queue on this node.
-"""
-FORWARDS_UNQUEUED_PER_USER = 16
-"""This many forwards per user bypass the per-peer queue, because the requests ahead of them may be waiting
-for locks.
 """
 REQUEST_TIMEOUT_S_DEFAULT: Final = 10.0
 """The timeout of requests that have no deadline."""
@@ -212,6 +164,8 @@ PEER_MESSAGE_SIZE_BYTES_MAX: Final = 24 * 1024 * 1024
 """It fits two of a keyspace's largest values, because a row of its history and an event are never split."""
 RELAY_MESSAGE_SIZE_BYTES = 1024 * 1024
 """A relay message takes no further calls or results once it has this size."""
+RELAY_PART_SIZE_BYTES = 1024 * 1024
+"""A larger response to a relayed call is sent in parts of this size, between the results of other calls."""
 RELAY_CALL_OVERHEAD_BYTES: Final = 128
 """The size that a relayed call or result counts for, in addition to its request or response."""
 RELAY_BACKLOG_SIZE_BYTES_MAX = 64 * 1024 * 1024
@@ -267,17 +221,19 @@ GC_TOMBSTONES_MAX = 1_000
 DELETE_PREFIX_KEYS_MAX = 1_000
 """The keys that one log entry deletes from a prefix."""
 
+TURN_WORK = 2_400
+"""The work after which further requests start in the next loop iteration. It is about 40 puts."""
 REQUESTS_WORK_MAX = 10_000
-"""The work of serving requests after which further ones wait for the next iteration of the event loop."""
+"""The work after which requests that have started also wait for the next iteration."""
+WRITE_SEATS = 256
+"""The writes of a node's clients that may wait for its WAL. Further ones wait in the scheduler."""
+REQUESTS_SIZE_BYTES_MAX: Final = 256 * 1024 * 1024
+"""The memory of the large requests that are queued or running on one node."""
 
 WATCHES_MAX = 100_000
 """The watches on one node, counting each watch once per shard. Exceeding this gives OVERLOADED."""
 WATCH_REQUESTS_SIZE_BYTES_MAX = 64 * 1024 * 1024
 """The total size of the requests of a node's watches, which stay in memory."""
-WATCHES_RESERVED_PER_USER = 100
-"""A user with fewer watches may exceed the two limits above by a tenth, so that one user cannot lock out
-others.
-"""
 WATCH_REPLIES_MAX = 100_000
 """The replies to requests that are queued on all watch streams of a node, because clients do not read."""
 WATCH_REPLIES_RESERVED_PER_STREAM = 64
@@ -308,7 +264,7 @@ LEASE_TTL_MS_MIN = 5_000
 LEASE_TTL_MS_MAX = 86_400_000
 LEASE_TTL_MS_DEFAULT: Final = 15_000
 LEASES_PER_SHARD_MAX: Final = 1_600_000
-"""The leases of one shard, which are all kept in memory. Beyond this, only `fits_reserve` admits a grant.
+"""The leases of one shard, which are all kept in memory. Users share it as a `SharedLimit`.
 
 Each write in flight counts as one lease, so a busy shard rejects grants slightly earlier.
 """

@@ -160,8 +160,8 @@ class MemoryBudget:
 
     @property
     def requests_bytes(self) -> int:
-        """The large requests that are admitted. A node holds each one twice, or more while it forwards it."""
-        return _REQUESTS * self._share_bytes // 2
+        """The large requests that are queued or running. A node holds a running one at least twice."""
+        return min(limits.REQUESTS_SIZE_BYTES_MAX, _REQUESTS * self._share_bytes * 5 // 8)
 
     @property
     def request_credit_bytes(self) -> int:
@@ -177,11 +177,6 @@ class MemoryBudget:
     def arriving_requests_bytes(self) -> int:
         """The parts of requests that clients may send without asking for credit."""
         return _REQUESTS * self._share_bytes // 3
-
-    @property
-    def queued_requests_bytes(self) -> int:
-        """The large batches and transactions that wait for their turn, if `api.large_requests` allows it."""
-        return _REQUESTS * self._share_bytes // 4
 
     @property
     def parked_bytes(self) -> int:
@@ -237,8 +232,8 @@ class MemoryBudget:
 
     @property
     def relayed_responses_bytes(self) -> int:
-        """The results that one peer has not read, above which its large reads fail."""
-        return _RESPONSES * self._share_bytes // 4
+        """The results that one peer has not read, above which its large reads are repeated later."""
+        return min(limits.KEYSPACE_RESPONSES_SIZE_BYTES_MAX // 2, _RESPONSES * self._share_bytes // 4)
 
     @property
     def keyspace_response_bytes(self) -> int:

@@ -75,7 +75,6 @@ class Node:
             self.storage,
             self.peers,
             cluster_map=lambda: self.map,
-            waiting_per_user_max=lambda: self.config.security.waiting_per_user_max,
         )
         self.membership: wiring.Membership = wiring.build_membership(
             core, self.storage, self.peers, self.serving, self._on_cluster_map

@@ -76,6 +76,7 @@ def build_metrics(node: Node, process_collectors: Sequence[collectors.Collector]
             storage.space,
             node.core.memory,
         ),
+        partial(collectors.collect_scheduler, storage.scheduler, serving.kv.admission.fill),
         partial(collectors.collect_wal, storage.driver, node.core.telemetry.times),
         partial(collectors.collect_shards, storage.driver, node.peers.snapshots),
         partial(collectors.collect_catch_up, storage.catch_up),
@@ -183,7 +184,7 @@ def build_cluster_service(node: Node, authenticator: Authenticator, metrics: Met
             telemetry=node.core.telemetry,
             metrics=metrics,
         ),
-        activity=ActivityHandler(loop=env.loop, activity=serving.activity, work_queue=storage.work_queue),
+        activity=ActivityHandler(loop=env.loop, activity=serving.activity, scheduler=storage.scheduler),
     )
 
 

@@ -87,7 +87,7 @@ from kvnode.runtime.standing import StandingRecorder
 from kvnode.runtime.sweeper import Sweeper
 from kvnode.runtime.tombstone_retention import TombstoneRetention
 from kvnode.runtime.wal_replay import PEERS_RECORD, Identity, Recovered, replay
-from kvnode.runtime.work_queue import WorkQueue
+from kvnode.scheduling.scheduler import Scheduler
 from kvnode.space.accounting import Space
 from kvnode.space.capacity import Layout, check_new_directory, layout_beside_data
 from kvnode.storage import data_format
@@ -181,7 +181,7 @@ class Storage:
     space: Space
     flusher: Flusher
     catch_up: CatchUp
-    work_queue: WorkQueue
+    scheduler: Scheduler
     prefetcher: Prefetcher
     sweeper: Sweeper
     compaction: Compaction
@@ -203,6 +203,7 @@ def build_storage(
     config = core.config
     env = core.env
     replica_set = core.replica_set
+    scheduler = Scheduler(env.loop, replica_set.meter, lambda error: driver.fatal(error))
     driver: Driver = Driver(
         replica_set.replicas,
         core.wal,
@@ -215,6 +216,7 @@ def build_storage(
         on_watched=lambda shard: watches().on_watched(shard),
         on_settled=core.tracer.on_settled,
         on_disk_stall_ended=core.tracer.on_disk_stall_ended,
+        on_seats_free=scheduler.free_seats,
         on_synced=env.io_budget.on_wal_sync,
     )
     event_log = ClusterEventLog(core.me, driver, env.store, recovered, env.wall_ms)
@@ -240,9 +242,8 @@ def build_storage(
         core.memory,
     )
     pacer = _pacer(core, COMPACTION_SHARE)
-    work_queue = WorkQueue(driver.loop, replica_set.meter, driver.fatal)
     prefetcher = Prefetcher(
-        driver, env.store, replica_set.tables, replica_set.meter, work_queue, env.load_pages
+        driver, env.store, replica_set.tables, replica_set.meter, scheduler, env.load_pages
     )
     sweeper = Sweeper(
         driver, env.disk, env.store, env.store_worker, space, flusher, _pacer(core, SNAPSHOT_SHARE)
@@ -262,7 +263,7 @@ def build_storage(
             log_worker=env.log_worker,
             read_worker=env.catch_up_worker,
         ),
-        work_queue=work_queue,
+        scheduler=scheduler,
         prefetcher=prefetcher,
         sweeper=sweeper,
         compaction=Compaction(driver, env.disk, env.store, env.store_worker, space, flusher, sweeper, pacer),
@@ -511,13 +512,13 @@ def _build_routing(
         peers.heartbeats.is_rejected,
         core.env.store.corrupt_shards,
     )
-    work_queue = storage.work_queue
+    scheduler = storage.scheduler
     activity = Activity(driver.loop, core.env.rng)
-    locks = LockWaitQueue(driver.loop, now, proposer.check_serving, push, work_queue, activity)
+    locks = LockWaitQueue(driver.loop, now, proposer.check_serving, push, scheduler, activity)
     responses = Responses(me, shard_map, now, driver.time, detector.degradation)
     read_indexes = ReadIndexes(me, replicas, driver, peers.relay, proposer)
     planner = Planner(me, shard_map, replicas, locks, detector.routable, driver.time)
-    forwarder = Forwarder(me, shard_map, peers.relay, peers.deadlines, driver.time)
+    forwarder = Forwarder(me, shard_map, peers.relay, driver.time)
     local = LocalReplicas(
         me,
         driver,
@@ -542,7 +543,7 @@ def _build_routing(
         contention=ContentionQueue(driver.loop, proposer.check_serving, activity),
         local=local,
         router=Router(me, shard_map, local, planner, forwarder, detector.routable),
-        work_queue=work_queue,
+        scheduler=scheduler,
         prefetcher=storage.prefetcher,
         activity=activity,
     )
@@ -554,7 +555,6 @@ def build_serving(
     peers: Peers,
     *,
     cluster_map: Callable[[], ClusterMap],
-    waiting_per_user_max: Callable[[], int],
 ) -> Serving:
     """Build routing, transactions, watches, leases, backups and the KV service."""
     config = core.config
@@ -587,16 +587,16 @@ def build_serving(
         env.rng,
         core.tracer.on_delivered,
         storage.prefetcher,
-        services.work_queue,
+        services.scheduler,
         core.memory,
     )
     lessor = Lessor(driver, replicas, proposer, storage.space, env.monotonic or env.loop.time)
     leases = LeaseRouter(services, lessor, storage.space, config.clock.drift_max)
-    admission = AdmissionController(me, waiting_per_user_max, core.memory)
+    admission = AdmissionController(me, core.memory)
     lease_handlers = LeaseHandlers(leases, core.shard_map, proposer, admission)
     keyspaces = KeyspaceOperations(
         services,
-        Handlers(router, lease_handlers, watches, storage.space, services.work_queue),
+        Handlers(router, lease_handlers, watches, storage.space, services.scheduler),
         now,
         env.secrets,
         core.memory,

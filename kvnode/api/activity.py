@@ -24,7 +24,7 @@ from kvnode.observability.activity import (
     Target,
 )
 from kvnode.observability.key_sample import Event, KeySample
-from kvnode.runtime.work_queue import WorkQueue
+from kvnode.scheduling.scheduler import Scheduler
 from kvnode.security.principal import CALLER, Principal
 from kvnode.types import Seconds
 
@@ -133,12 +133,12 @@ class ActivityHandler:
 
     loop: asyncio.AbstractEventLoop
     activity: Activity
-    work_queue: WorkQueue
+    scheduler: Scheduler
 
     async def report(self, request: ActivityRequest) -> ActivityResponse:
         """Return the estimates for the caller, and keep the node sampling."""
         caller = CALLER.get()
         # Every user may call this method, so the calls take turns with other expensive work (invariant 15).
-        await self.work_queue.reserve(caller.user, "activity", limits.REQUESTS_WORK_MAX)
+        await self.scheduler.reserve(caller.user, "activity", limits.REQUESTS_WORK_MAX)
         self.activity.keep_sampling()
         return report(self.activity, caller, self.loop.time())

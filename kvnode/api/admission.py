@@ -1,18 +1,17 @@
-"""Admission control: rejects excess requests immediately, so that the admitted ones finish in time.
+"""Admission control: rejects excess requests on arrival, so that the admitted ones finish in time.
 
-The limit on requests in flight is the number that the node has recently completed in `WAIT_S_MAX`. By
-Little's law, no request then waits much longer than that, whatever the load. Without the limit, every request
-to an overloaded node would time out. The limit is at least `IN_FLIGHT_LIMIT_MIN`, because few requests
-complete during an election, and that is no reason to reject others.
+The limit on clients' requests in flight is the number that the node has recently completed in `WAIT_S_MAX`.
+By Little's law, no request then waits much longer than that. The limit is at least `IN_FLIGHT_LIMIT_MIN`,
+because few requests complete during an election, and that is no reason to reject others. A forwarded request
+has passed this limit on its entry node, so only the limit on forwarded requests applies to it.
 
 A *parked* request waits for a session, a lock, a reservation or acknowledgements. It uses no CPU, so it has
-separate limits. Large requests are also limited by their memory.
+separate limits. Large requests are also limited by their memory. All these are a `SharedLimit`.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
 from typing import Final
 
 import kvwire
@@ -22,138 +21,82 @@ from kvnode.grpc_status import DETAILS_KEY, to_status
 from kvnode.memory_budget import MEMORY_ADVICE, MemoryBudget
 from kvnode.runtime.request_context import LongWait
 from kvnode.runtime.response_memory import Claim, ResponseMemory
+from kvnode.scheduling.shared_limit import SharedLimit
 from kvnode.types import NodeName, Seconds
 
 WAIT_S_MAX: Seconds = 0.4
 """The target queueing delay. It is less than half of the shortest timeout that clients commonly use."""
 IN_FLIGHT_LIMIT_MIN = 1_024
 """The lowest limit. It also applies after an idle period, when the node has no measure of its throughput."""
-RESERVED_PER_USER = 16
-"""A user with fewer requests in flight is admitted up to twice the limit, so that others cannot starve it."""
 WINDOW: Final[Seconds] = 0.25
 WINDOWS_KEPT: Final = 4
 
 
 class AdmissionController:
-    """Limits the requests in flight on one node.
+    """Limits the requests in flight on one node."""
 
-    A `user` argument is a user's name, or an empty string for a peer or an anonymous client.
-    """
-
-    def __init__(self, me: NodeName, waiting_per_user_max: Callable[[], int], memory: MemoryBudget) -> None:
+    def __init__(self, me: NodeName, memory: MemoryBudget) -> None:
         self.memory = memory
         self.in_flight = 0
         """The number of admitted requests that have not finished."""
-        self.parked = 0
-        """The number of those requests that are parked, and so do not count against the limit."""
+        self.direct = SharedLimit("requests are in flight", node=me)
+        self.forwarded = SharedLimit("forwarded requests are in flight", node=me)
+        """These two count the requests that are not parked."""
+        self.large_bytes = SharedLimit("bytes are held by large requests", node=me)
+        self.parked = SharedLimit(
+            "operations that wait for sessions or locks fit into node.memory_bytes", node=me
+        )
+        self.parked_bytes = SharedLimit("bytes are held by waiting requests", node=me)
+        self.renewals = SharedLimit("lease ids are being renewed", node=me)
         self._me = me
-        self._waiting_per_user_max = waiting_per_user_max
-        self._by_user: dict[str, int] = {}
-        self._waiting = 0
-        """The number of parked operations. A batch or a range can have many."""
-        self._waiting_by_user: dict[str, int] = {}
-        self.parked_bytes = limits.SharedLimit("bytes are held by waiting requests", node=me)
-        self._large_bytes = 0
-        """The memory of the admitted requests that exceed `limits.PARKED_SIZE_BYTES_FREE`."""
-        self._large_bytes_by_user: dict[str, int] = {}
-        self._renewals_by_caller: dict[str, int] = {}
-        self._limit = IN_FLIGHT_LIMIT_MIN
-        self._done = 0
+        self.limit = IN_FLIGHT_LIMIT_MIN
+        self.done = 0
+        """The clients' requests that have finished in the current window."""
         self._window_ends: Seconds = 0.0
         self._rates: deque[int] = deque(maxlen=WINDOWS_KEPT)
         self.error = Overloaded(
-            f"{me} is overloaded and cannot serve more requests in time; try again shortly", node=me
+            f"{me} is overloaded: it has reached its limit of requests in flight, which is what it can serve "
+            f"in {WAIT_S_MAX} s; try again in {Overloaded.retry_after_ms} ms, with fewer requests at once",
+            node=me,
         )
         details = ((DETAILS_KEY, to_status(self.error).SerializeToString()),)
         self.trailers = kvwire.trailers(self.error.code, self.error.message, details)
         """The trailers of a rejected call. They are encoded once, because a rejection must be very cheap."""
 
-    def begin(self, user: str = "") -> None:
-        """Count an admitted request."""
-        self.in_flight += 1
-        if user:
-            _add(self._by_user, user, 1)
+    def admits(self, flow: str, hops: int, now: Seconds) -> bool:
+        """Return True if the flow may have one more request in flight."""
+        if hops:  # This is all that one peer can send, because it counts some of its requests as parked.
+            return self.forwarded.admits(flow, limits.FORWARDS_IN_FLIGHT_MAX + self.memory.parked_max)
+        if now >= self._window_ends:
+            if self._window_ends:
+                self._rates.append(int(self.done / (now - self._window_ends + WINDOW)))
+                self.limit = max(IN_FLIGHT_LIMIT_MIN, int(sum(self._rates) / len(self._rates) * WAIT_S_MAX))
+            self._window_ends = now + WINDOW
+            self.done = 0
+        return self.direct.admits(flow, self.limit)
 
-    def end(self, user: str = "") -> None:
-        """Count a finished request."""
-        self.in_flight -= 1
-        self._done += 1
-        if user:
-            _add(self._by_user, user, -1)
+    def fill(self) -> float:
+        """Return the fraction of their limit that the requests of this node's clients take."""
+        return self.direct.total / self.limit
 
-    def has_memory_for(self, user: str) -> bool:
-        """Return True if a large request may be admitted. Its size does not matter, so that none starves.
+    def has_memory_for(self, flow: str, size_bytes: int) -> bool:
+        """Return True if the flow may have one more request of this size in flight."""
+        is_free = size_bytes <= limits.PARKED_SIZE_BYTES_FREE
+        return is_free or self.large_bytes.admits(flow, self.memory.requests_bytes)
 
-        Above the limit, users who hold little may together use half as much again (invariant 21).
-        """
-        limit = self.memory.requests_bytes
-        is_modest = bool(user) and self._large_bytes_by_user.get(user, 0) < limit // 16
-        return self._large_bytes < limit + (limit // 2 if is_modest else 0)
-
-    def count_large(self, user: str, size_bytes: int) -> None:
-        """Count the memory of a large request. A negative size releases it."""
-        self._large_bytes += size_bytes
-        _add(self._large_bytes_by_user, user, size_bytes)
-
-    def begin_wait(self, user: str) -> None:
-        """Count a parked operation. Raise `Overloaded` if the node or the user has too many."""
-        limits.admit(
-            self._waiting + 1,
-            self.memory.parked_max,
-            "operations that wait for sessions or locks fit into node.memory_bytes",
-            node=self._me,
-        )
-        if user:
-            count = self._waiting_by_user.get(user, 0)
-            if count >= self._waiting_per_user_max():
-                raise Overloaded(
-                    f"user {user} has {count} operations waiting for sessions or locks on {self._me}, which "
-                    "is the limit set by security.waiting_per_user_max; try again when some have finished",
-                    node=self._me,
-                )
-            _add(self._waiting_by_user, user, 1)
-        self._waiting += 1
-
-    def end_wait(self, user: str) -> None:
-        """Stop counting a parked operation."""
-        self._waiting -= 1
-        if user:
-            _add(self._waiting_by_user, user, -1)
-
-    def begin_renewal(self, caller: str, weight: int) -> None:
-        """Count a lease renewal of a user or connection. Raise `Overloaded` if it has too many."""
-        if self._renewals_by_caller.get(caller, 0) + weight > self.memory.renewals_per_caller_max:
+    def begin_renewal(self, flow: str, weight: int) -> None:
+        """Count a lease renewal. Raise `Overloaded` if its flow has too many, whatever other flows do."""
+        if self.renewals.by_flow.get(flow, 0) + weight > self.memory.renewals_per_caller_max:
             raise Overloaded(
-                f"{caller} has too many renewals in flight on {self._me}; try again, "
+                f"{flow} has too many renewals in flight on {self._me}; try again, "
                 "and renew several leases per call",
                 node=self._me,
             )
-        _add(self._renewals_by_caller, caller, weight)
-
-    def end_renewal(self, caller: str, weight: int) -> None:
-        """Stop counting a lease renewal."""
-        _add(self._renewals_by_caller, caller, -weight)
-
-    def should_reject(self, now: Seconds, *, is_flood: bool = False, user: str = "") -> bool:
-        """Return True if one more request would exceed the limit.
-
-        `is_flood` means that a request on the same connection was just rejected. Such a connection gets only
-        half of the limit, which leaves room for lighter clients.
-        """
-        if now >= self._window_ends:
-            if self._window_ends:
-                self._rates.append(int(self._done / (now - self._window_ends + WINDOW)))
-                self._limit = max(IN_FLIGHT_LIMIT_MIN, int(sum(self._rates) / len(self._rates) * WAIT_S_MAX))
-            self._window_ends = now + WINDOW
-            self._done = 0
-        active = self.in_flight - self.parked
-        if active < (self._limit // 2 if is_flood else self._limit):
-            return False
-        return not (user and active < 2 * self._limit and self._by_user.get(user, 0) < RESERVED_PER_USER)
+        self.renewals.add(flow, weight)
 
 
 class Admitted(LongWait):
-    """The accounting of one request from its admission until `end`.
+    """The accounting of one request from its arrival until `end`.
 
     The request is parked while any of its operations is parked.
     """
@@ -162,11 +105,16 @@ class Admitted(LongWait):
         self,
         admission: AdmissionController,
         user: str,
+        flow: str,
         size_bytes: int,
+        held_bytes: int,
         responses: ResponseMemory | None,
         connection: str,
     ) -> None:
-        """Count the request. `responses` is None if it is forwarded, because the entry node counts those."""
+        """Count the request. `responses` is None if it is forwarded, because the entry node counts those.
+
+        `size_bytes` is the size of the message, and `held_bytes` also includes its operations.
+        """
         self._responses = responses
         self._connection = connection
         self.claim: Claim | None = None
@@ -175,41 +123,39 @@ class Admitted(LongWait):
         """The size that the last call of `grow_response` has found no room for, or 0."""
         self._admission = admission
         self._user = user
+        self._flow = flow
+        self._active = admission.forwarded if responses is None else admission.direct
         self._request_size_bytes = size_bytes
         self._size_bytes = size_bytes
         self._counted_bytes = 0
-        self._large_bytes = 0
+        self._large_bytes = held_bytes if held_bytes > limits.PARKED_SIZE_BYTES_FREE else 0
         self._waits = 0
         self._has_ended = False
-        admission.begin(user)
-
-    def count_as_large(self, size_bytes: int) -> None:
-        """Count the request's memory until `end`."""
-        self._large_bytes = size_bytes
-        self._admission.count_large(self._user, size_bytes)
+        admission.in_flight += 1
+        self._active.add(flow)
+        if self._large_bytes:
+            admission.large_bytes.add(flow, held_bytes)
 
     def park(self) -> None:
-        """Count an operation as parked. Raise `Overloaded` if the node or the user has too many."""
-        self._admission.begin_wait(self._user)
-        try:
-            self._count(self._size_bytes)
-        except Overloaded:
-            self._admission.end_wait(self._user)
-            raise
+        """Count an operation as parked. Raise `Overloaded` if the node has too many."""
+        admission = self._admission
+        admission.parked.check(self._flow, admission.memory.parked_max)
+        self._count(self._size_bytes)
+        admission.parked.add(self._flow)
         self._waits += 1
         if self.claim is not None:
             self.claim.set(0)  # The limit for parked requests covers the finished reads meanwhile.
         if self._waits == 1 and not self._has_ended:
-            self._admission.parked += 1
+            self._active.release(self._flow)
 
     def unpark(self) -> None:
         """Stop counting an operation as parked."""
-        self._admission.end_wait(self._user)
+        self._admission.parked.release(self._flow)
         self._waits -= 1
         if self._waits == 0 and not self._has_ended:
-            self._admission.parked -= 1
+            self._active.add(self._flow)
         if self._waits == 0 and self._counted_bytes:
-            self._admission.parked_bytes.release(self._user, self._counted_bytes)
+            self._admission.parked_bytes.release(self._flow, self._counted_bytes)
             self._counted_bytes = 0
 
     def hold(self, size_bytes: int) -> None:
@@ -240,19 +186,22 @@ class Admitted(LongWait):
         """Charge the parked request's size to the shared limit. Raise `Overloaded` if it does not fit."""
         more = size_bytes - limits.PARKED_SIZE_BYTES_FREE - self._counted_bytes
         if more > 0:
-            self._admission.parked_bytes.acquire(self._user, self._admission.memory.parked_bytes, more)
+            self._admission.parked_bytes.acquire(self._flow, self._admission.memory.parked_bytes, more)
             self._counted_bytes += more
 
     def end(self) -> None:
         """Finish the request. Its operations may stay parked until their cancellation reaches them."""
+        admission = self._admission
         self._has_ended = True
+        admission.in_flight -= 1
+        if self._responses is not None:
+            admission.done += 1
         if self.claim is not None:
             self.claim.release()
-        if self._waits:
-            self._admission.parked -= 1
+        if not self._waits:
+            self._active.release(self._flow)
         if self._large_bytes:
-            self._admission.count_large(self._user, -self._large_bytes)
-        self._admission.end(self._user)
+            admission.large_bytes.release(self._flow, self._large_bytes)
 
 
 def no_memory_for_request() -> Overloaded:
@@ -261,11 +210,3 @@ def no_memory_for_request() -> Overloaded:
         "the node has no memory for another large request; "
         f"send fewer at once and try again, or {MEMORY_ADVICE}"
     )
-
-
-def _add(counts: dict[str, int], key: str, change: int) -> None:
-    total = counts.get(key, 0) + change
-    if total:
-        counts[key] = total
-    else:
-        del counts[key]

@@ -41,6 +41,7 @@ from kvnode.routing.shared_writes import Outcome, SharedWrites, is_shareable
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.response_memory import no_room
 from kvnode.runtime.tasks import Step
+from kvnode.scheduling.scheduler import seats_for
 from kvnode.types import BOUNDED, EVENTUAL, STRONG, Shard
 
 _FIELDS = {
@@ -181,6 +182,7 @@ class Batch(Operation[bytes]):
             group.timeline.count = len(group.numbers)
             self._running[group.number] = group
             context = self.context.with_timeline(group.timeline)
+            context.seats = seats_for(len(group.numbers), group.size_bytes)
             shared = SharedWrites(self.services, context, group.shard, group.requests)
             group.operation = shared
             shared.start(group)
@@ -263,8 +265,10 @@ class Batch(Operation[bytes]):
         if self._full is not None and kind in _READS:
             item.set_exception(self._full)
             return
+        context = self.context.with_timeline(timeline)
+        context.seats = seats_for(1, 0 if operation.put is None else len(operation.put.value))
         try:
-            started = self._operation_for(request, self.context.with_timeline(timeline))
+            started = self._operation_for(request, context)
         except KvnodeError as error:
             item.set_exception(failure or error)
             return
@@ -434,17 +438,17 @@ class _WriteGroup(_Running):
         self.numbers: list[int] = []
         self.requests: list[PutRequest | DeleteRequest] = []
         self._count_max = batch.services.proposer.shared_writes_max(shard)
-        self._size_bytes = 0
+        self.size_bytes = 0
 
     def add(self, number: int, request: PutRequest | DeleteRequest) -> None:
         """Add the write at a position of the batch."""
         self.numbers.append(number)
         self.requests.append(request)
-        self._size_bytes += len(request.key) + (len(request.value) if isinstance(request, PutRequest) else 0)
+        self.size_bytes += len(request.key) + (len(request.value) if isinstance(request, PutRequest) else 0)
 
     def takes(self, request: PutRequest | DeleteRequest) -> bool:
         """Return True if the entry has room, and the write is of its kind and its client session."""
-        if len(self.numbers) >= self._count_max or self._size_bytes >= limits.BATCH_SHARED_WRITES_SIZE_BYTES:
+        if len(self.numbers) >= self._count_max or self.size_bytes >= limits.BATCH_SHARED_WRITES_SIZE_BYTES:
             return False
         first = self.requests[0]
         if isinstance(first, PutRequest) != isinstance(request, PutRequest):

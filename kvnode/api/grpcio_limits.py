@@ -1,4 +1,4 @@
-"""Limits the open calls of a grpcio server, which has no memory quota (invariants 15 and 21).
+"""Limits the open calls of a grpcio server, which has no memory quota (invariants 15 and 39).
 
 A call keeps its memory until its client has read the response, and the server cannot end it earlier.
 `runtime.response_memory` counts only large responses, so this module bounds the number of the others.
@@ -32,6 +32,7 @@ from kvnode.api.validation.malformed import shape_of
 from kvnode.errors import KvnodeError, Overloaded
 from kvnode.grpc_status import CODES, DETAILS_KEY, to_status
 from kvnode.memory_budget import MemoryBudget
+from kvnode.scheduling.shared_limit import SharedLimit
 from kvnode.security.authenticator import Authenticator
 from kvnode.security.principal import ANONYMOUS
 from kvnode.types import Seconds
@@ -81,8 +82,10 @@ class OpenCallLimiter(grpc.aio.ServerInterceptor):
         self._memory = memory
         self._read_turns = asyncio.Semaphore(memory.grpcio_reads_max) if _is_small(memory) else None
         self._authenticator = authenticator
-        self._calls = limits.SharedLimit("calls are open or have unread responses")
-        self._peer_calls = limits.SharedLimit("calls of peers are open or have unread responses")
+        self._calls = SharedLimit("calls are open or have unread responses")
+        self._identified_calls = SharedLimit("further calls are open or have unread responses")
+        """The caller of a call below the limit is not known, so further calls share a second limit."""
+        self._peer_calls = SharedLimit("calls of peers are open or have unread responses")
         self._rejections: dict[asyncio.Task[Any], str] = {}
         """The connection of each rejected call whose status has not been sent, oldest first."""
 
@@ -117,7 +120,7 @@ class OpenCallLimiter(grpc.aio.ServerInterceptor):
         self, path: str, handler: Any, requests: AsyncIterator[Any], context: Any
     ) -> None:
         try:
-            _count_call(*self._reserve_for(path, context), self._memory.grpcio_calls_max)
+            _count_call(*self._reserve_for(path, context))
         except Overloaded as error:
             self._reject(context, error)
             return
@@ -137,18 +140,22 @@ class OpenCallLimiter(grpc.aio.ServerInterceptor):
         elif (response := await result) is not None:
             await context.write(response)
 
-    def _reserve_for(self, path: str, context: Any) -> tuple[limits.SharedLimit, str]:
-        """Return the limit that a call counts against, and the owner of its share of the reserve."""
+    def _reserve_for(self, path: str, context: Any) -> tuple[SharedLimit, str, int]:
+        """Return the limit that a call counts against, its flow, and the size of that limit."""
+        calls_max = self._memory.grpcio_calls_max
         connection = context.peer()
         try:
             caller = self._authenticator.authenticate(
                 context.auth_context(), context.invocation_metadata() or (), connection
             )
         except KvnodeError:
-            return self._calls, "unauthenticated"  # Health checks need no credentials.
+            # Health checks need no credentials.
+            return self._identified_calls, "unauthenticated", calls_max // 2
         is_peer = caller.permissions.peer and POLICIES.get(path, DENY_ALL).permission == "peer"
         owner = connection if caller is ANONYMOUS else str(caller)
-        return self._peer_calls if is_peer else self._calls, owner
+        if is_peer:
+            return self._peer_calls, owner, calls_max
+        return self._identified_calls, owner, calls_max // 2
 
     def _reject(self, context: Any, error: Overloaded) -> None:
         # grpcio would keep the traceback of an abort, and with it the call, until a garbage collection.
@@ -176,7 +183,7 @@ def _call_task() -> asyncio.Task[Any]:
     return task
 
 
-def _count_call(calls: limits.SharedLimit, owner: str, calls_max: int) -> None:
+def _count_call(calls: SharedLimit, owner: str, calls_max: int) -> None:
     """Count the current call until it ends, or raise `Overloaded`."""
     calls.acquire(owner, calls_max)
     _call_task().add_done_callback(lambda _: calls.release(owner))

@@ -1,13 +1,12 @@
 """Serves the unary methods of `kvapi.v1.KV`: admits and validates each request, and starts its operation.
 
 This is the only path for those requests, whether they come from kvwire, from grpcio, or from a peer that
-forwards them. It starts a request in the loop iteration that reads it, and responds in the iteration that
-produces its result. The caller has already authorized the request (`api.auth`).
+forwards them. Unless the node is busy, it starts a request in the loop iteration that reads it. It responds
+in the iteration that produces its result. The caller has authenticated the request (`api.auth`).
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from functools import partial
 
@@ -15,7 +14,6 @@ from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.api.admission import AdmissionController, Admitted, no_memory_for_request
 from kvnode.api.batch import Batch
-from kvnode.api.large_requests import LargeRequests, may_be_large, weight_of
 from kvnode.api.lease_handlers import LeaseHandlers
 from kvnode.api.methods import KvRequest, Method, may_write
 from kvnode.api.validation import kv, lease, txn
@@ -30,10 +28,12 @@ from kvnode.codec.messages import (
     RangeRequest,
     TxnRequest,
 )
-from kvnode.errors import KvnodeError
+from kvnode.errors import DeadlineExpired, KvnodeError
 from kvnode.memory_budget import OPERATION_BYTES
 from kvnode.observability.recorder import LONG_POLL
 from kvnode.observability.rpc import RpcInstrumentation, trailers_of
+from kvnode.observability.spans import CONSISTENCIES
+from kvnode.observability.stages import Timeline
 from kvnode.routing import session
 from kvnode.routing.operation import (
     Callback,
@@ -48,15 +48,19 @@ from kvnode.routing.range_read import RangeRead
 from kvnode.routing.reads import Get
 from kvnode.routing.writes import ChangeTtl, Delete, EventualWrite, GetAndDelete, Increment, Put
 from kvnode.runtime.call import Call
+from kvnode.runtime.deadlines import Expiring
 from kvnode.runtime.request_context import UNACCOUNTED, RequestContext, time_to_serve
 from kvnode.runtime.response_memory import Claim, ResponseMemory
 from kvnode.runtime.tasks import Step
+from kvnode.scheduling.scheduler import request_work, response_work, seats_for
 from kvnode.transactions.coordinators import Coordinators
 from kvnode.transactions.transaction import Transaction
 from kvnode.types import EVENTUAL, STRONG, Seconds
 
-STARTS_PER_ITERATION = 32
-"""The limit on clients' requests started per loop iteration, which leaves time for peers and connections."""
+Parse = Callable[[bool], tuple[Call, KvRequest]]
+"""Parses and authorizes a request, and returns it with the call that takes its outcome. The argument is True
+if the request has waited since it was authenticated. The function may raise a `KvnodeError`.
+"""
 
 
 class KvService:
@@ -78,128 +82,68 @@ class KvService:
         self._coordinators = coordinators
         self._leases = leases
         self.responses = ResponseMemory(services.driver.loop, admission.memory)
-        self._queue: deque[_Request] = deque()
-        self._started_in_iteration = 0
-        self.large_requests = LargeRequests(services.driver.loop, admission.memory)
 
     @property
     def in_flight(self) -> int:
         """The number of admitted requests that have not finished."""
         return self.admission.in_flight
 
-    def admit(self, method: Method, call: Call, user: str) -> bool:
-        """Return True if the node has room for the call, and otherwise fail it. This precedes parsing.
+    def serve(self, method: Method, call: Call, user: str, flow: str, message: bytes, parse: Parse) -> None:
+        """Admit a request, start it in its flow's turn, and end `call` with its outcome.
 
-        `user` is a user's name, or empty for a peer or an anonymous client. Renewals have their own limit.
+        `user` is empty for a peer or an anonymous client. A renewal neither waits nor counts against shared
+        limits, unless it is too large to be a valid one.
         """
         admission = self.admission
-        if method.is_renewal or not admission.should_reject(self.services.driver.time(), user=user):
-            return True
-        self._reject(method, call)
-        return False
-
-    def _reject(self, method: Method, call: Call) -> None:
-        admission = self.admission
-        call.reject(admission.error, admission.trailers, partial(self._should_shed, method.label))
-        self.instrumentation.count_rejected(method.label, admission.error)
-
-    def may_parse(self, method: Method, message: bytes) -> bool:
-        """Return False if an admitted request must be passed to `wait_for_turn`, because it is large."""
-        return not may_be_large(method, len(message)) or self.large_requests.may_start(
-            weight_of(method, message)
-        )
-
-    def wait_for_turn(
-        self, method: Method, call: Call, sender: str, message: bytes, start: Callable[[], None]
-    ) -> None:
-        """Call `start` in a later loop iteration, or fail the call if too many large requests wait."""
-        if not self.large_requests.add(sender, call, weight_of(method, message), len(message), start):
-            self._reject(method, call)
-
-    def admit_again(self, method: Method, call: Call, user: str) -> bool:
-        """Repeat `admit` at a request's turn, because waiting requests are not counted as in flight.
-
-        A keyspace's request stays admitted, because etcd's clients would not repeat it.
-        """
-        return not method.has_operations or self.admit(method, call, user)
-
-    def _should_shed(self, label: str, now: Seconds) -> bool:
-        if not self.admission.should_reject(now, is_flood=True):
-            return False
-        self.instrumentation.count_rejected(label, self.admission.error)
-        return True
-
-    def serve(self, method: Method, call: Call, request: KvRequest, size_bytes: int, user: str) -> None:
-        """Serve a parsed request that `admit` has accepted, and end `call` with its outcome."""
-        is_large = may_be_large(method, size_bytes) and self.large_requests.turn_weight > 0
-        held_bytes = size_bytes + (OPERATION_BYTES // 2 * self.large_requests.turn_weight if is_large else 0)
-        takes_memory = held_bytes > limits.PARKED_SIZE_BYTES_FREE and not method.is_renewal
-        if takes_memory and not self.admission.has_memory_for(user):
-            error = no_memory_for_request()
-            call.fail(error)
-            self.instrumentation.count_rejected(method.label, error)
-            return
-        label = LONG_POLL if _is_long_poll(request) else method.label
-        timeline = self.instrumentation.start(label, _consistency_of(request), call.headers, call.peer)
-        timeline.user = user
-        timeline.size_bytes = size_bytes
-        if call.hops:
-            timeline.hops = call.hops
-            timeline.set_attribute("kvnode.hops", call.hops)
-        else:
-            self.services.activity.on_request(request, user)
         now = self.services.driver.time()
+        if not (method.is_renewal or admission.admits(flow, call.hops, now)):
+            call.reject(admission.error, admission.trailers, partial(self._should_shed, method.label, flow))
+            self.instrumentation.count_rejected(method.label, admission.error)
+            return
+        timeline = self.instrumentation.start(method.label, 0, call.headers, call.peer)
+        timeline.user = user
+        timeline.size_bytes = len(message)
+        operations = method.operations_in(message)
+        is_large = operations > limits.SMALL_REQUEST_OPERATIONS_MAX
+        admitted: Admitted | None = None
+        if is_large or not method.is_renewal:
+            held_bytes = len(message) + OPERATION_BYTES // 2 * operations
+            if not admission.has_memory_for(flow, held_bytes):
+                error = no_memory_for_request()
+                call.fail(error)
+                self.instrumentation.count_rejected(method.label, error)
+                return
+            responses = None if call.hops else self.responses
+            admitted = Admitted(admission, user, flow, len(message), held_bytes, responses, call.peer)
         remaining = limits.REQUEST_TIMEOUT_S_DEFAULT if call.deadline is None else call.deadline - now
         if remaining > limits.DEADLINE_S_MAX:
             remaining = limits.REQUEST_TIMEOUT_S_DEFAULT
         deadline = now + time_to_serve(remaining)
-        responses = None if call.hops else self.responses
-        admitted = (
-            None if method.is_renewal else Admitted(self.admission, user, size_bytes, responses, call.peer)
-        )
-        if takes_memory and admitted is not None:
-            admitted.count_as_large(held_bytes)
-        arrived = self.large_requests.turn_arrived if is_large else now
         context = RequestContext(
-            min(deadline, arrived + limits.REQUEST_WAIT_S_MAX),
+            min(deadline, now + limits.REQUEST_WAIT_S_MAX),
             call.hops,
             timeline,
             admitted or UNACCOUNTED,
             deadline,
             user,
             method.is_renewal,
-            call.headers.is_nonblocking and _may_be_nonblocking(request),
+            False,
+            flow,
         )
-        served = _Request(self, call, request, context, admitted)
-        call.on_cancel = served.cancel
-        if is_large and isinstance(request, BatchRequest):
-            self.large_requests.on_batch_started(call)
-        # A peer's message is started as a whole, so that a forwarded batch stays a batch.
-        # Large requests must not gather in the queue, because they have had their turn already.
-        if call.hops or method.is_renewal or is_large:
-            served.start()
+        context.seats = seats_for(max(1, operations), len(message))
+        request = _Request(self, call, context, admitted, parse, request_work(operations, len(message)))
+        if admitted is None or self.services.scheduler.may_start():
+            request.begin(False)
+        elif call.hops:  # The writes of a forwarded batch must keep their order.
+            request.queue("forwarded read" if method.is_read else "forwarded write")
         else:
-            self._start_or_queue(served)
+            request.queue("large" if is_large else method.label)
 
-    def _start_or_queue(self, request: _Request) -> None:
-        # Queueing lets the event loop keep reading, which matters because it cannot reject unread requests.
-        if not self._started_in_iteration:
-            self.services.driver.loop.call_soon(self._start_queued)
-        self._started_in_iteration += 1
-        if self._started_in_iteration <= STARTS_PER_ITERATION and not self._queue:
-            request.start()
-        else:
-            self._queue.append(request)
-
-    def _start_queued(self) -> None:
-        """Start the next group of queued requests in a new loop iteration."""
-        count = min(len(self._queue), STARTS_PER_ITERATION)
-        self._started_in_iteration = count
-        if count:
-            self.services.driver.loop.call_soon(self._start_queued)
-        for _ in range(count):
-            request = self._queue.popleft()
-            request.start()
+    def _should_shed(self, label: str, flow: str, now: Seconds) -> bool:
+        if self.admission.admits(flow, 0, now):
+            return False
+        self.instrumentation.count_rejected(label, self.admission.error)
+        return True
 
     def operation_for(self, request: KvRequest, context: RequestContext) -> Operation[bytes]:
         """Validate a request, and return its operation. Raise a `KvnodeError` if it is invalid."""
@@ -278,8 +222,16 @@ def _may_be_nonblocking(request: KvRequest) -> bool:
     return isinstance(request, (BatchRequest, PutRequest, GetRequest, DeleteRequest, IncrementRequest))
 
 
-def _is_long_poll(request: KvRequest) -> bool:
-    return isinstance(request, KeyspaceRequest) and request.changes is not None and request.changes.wait
+def _describe(timeline: Timeline, request: KvRequest, hops: int) -> None:
+    """Add to a timeline what is known only once its request is parsed."""
+    if isinstance(request, KeyspaceRequest) and request.changes is not None and request.changes.wait:
+        timeline.operation = LONG_POLL
+    # Protobuf enums are open. An unknown number from a client must not create a new series.
+    consistency = _consistency_of(request)
+    timeline.consistency = consistency if consistency in CONSISTENCIES else 0
+    if hops:
+        timeline.hops = hops
+        timeline.set_attribute("kvnode.hops", hops)
 
 
 def _consistency_of(request: KvRequest) -> int:
@@ -292,7 +244,7 @@ def _consistency_of(request: KvRequest) -> int:
 
 
 class _InTurn(Operation[bytes]):
-    """A request that is expensive to validate, so that it waits in the `WorkQueue` even for that."""
+    """A request that is expensive to validate, so that it waits in the `Scheduler` even for that."""
 
     def __init__(
         self, services: Services, context: RequestContext, work: int, create: Callable[[], Operation[bytes]]
@@ -304,10 +256,10 @@ class _InTurn(Operation[bytes]):
 
     def advance(self) -> None:
         """Start the request's own operation, or wait for a turn."""
-        if not self.services.work_queue.has_room:
+        if not self.services.scheduler.has_room:
             self.defer("session token")
             return
-        self.services.work_queue.charge(self._work)
+        self.services.scheduler.charge(self._work)
         # `run` would retry after an error, but the operation has done so already.
         operation = self._create()
         operation.has_large_token = True
@@ -341,31 +293,88 @@ class _WaitForRoom(Operation[None]):
         self.wait(partial(self._claim.wait, self._size_bytes, self.context), self.finish)
 
 
-class _Request:
+class _Request(Expiring):
     """An admitted request. It is the `Waiter` of its operation, and ends the call with the outcome."""
 
     def __init__(
         self,
         service: KvService,
         call: Call,
-        request: KvRequest,
         context: RequestContext,
         admitted: Admitted | None,
+        parse: Parse,
+        work: int,
     ) -> None:
+        super().__init__(context.deadline)
         self._service = service
         self._call = call
-        self._request = request
         self._context = context
         self._admitted = admitted
+        self._parse: Parse | None = parse
+        """It holds the message, and is None once the request has been parsed or has ended."""
+        self._work = work
+        self._request: KvRequest | None = None
         self._operation: Step | None = None
         self._is_done = False
 
-    def start(self) -> None:
-        """Start the operation, unless the call was cancelled in the queue."""
-        if self._is_done:
-            return
+    def queue(self, kind: str) -> None:
+        """Wait for a turn behind the flow's requests of the same kind."""
+        services = self._service.services
+        self._call.on_cancel = self.cancel
+        services.deadlines.add(self)
+        self._operation = services.scheduler.defer(
+            self._context.flow, kind, self._on_turn, self._context.timeline
+        )
+
+    def _on_turn(self) -> None:
+        self._operation = None
+        self._service.services.deadlines.remove(self)
+        self.begin(True)
+
+    def expire(self) -> None:
+        """Fail the request, which is still in the queue."""
+        if self._operation is not None:
+            self._operation.cancel()
+        me = self._service.services.forwarder.me
+        self.set_exception(
+            DeadlineExpired(
+                f"the deadline expired in the queue of {me}, which is overloaded; nothing was stored"
+            )
+        )
+
+    def begin(self, has_waited: bool) -> None:
+        """Parse the request and start it."""
+        parse = self._parse
+        assert parse is not None
+        self._parse = None
+        context = self._context
+        services = self._service.services
         try:
-            operation = self._service.operation_for(self._request, self._context)
+            self._call, request = parse(has_waited)
+        except Exception as error:
+            self._release()
+            self._call.fail(error if isinstance(error, KvnodeError) else unexpected(error))
+        else:
+            self._request = request
+            self._call.on_cancel = self.cancel
+            context.is_nonblocking = self._call.headers.is_nonblocking and _may_be_nonblocking(request)
+            _describe(context.timeline, request, context.hops)
+            if not context.hops:
+                services.activity.on_request(request, context.user)
+            self._start()
+        # An operation that finds the iteration's work used up would wait a second time.
+        self._charge(self._work)
+
+    def _charge(self, work: int) -> None:
+        # Renewals take no turns, so a flood of them must not use up the turns of all other requests.
+        if work and self._admitted is not None:
+            self._service.services.scheduler.charge_request(self._context.flow, work)
+
+    def _start(self) -> None:
+        request = self._request
+        assert request is not None
+        try:
+            operation = self._service.operation_for(request, self._context)
         except Exception as error:
             self.set_exception(error if isinstance(error, KvnodeError) else unexpected(error))
             return
@@ -394,11 +403,12 @@ class _Request:
             claim = admitted.claim
             admitted.claim = None
         self._end(None)
+        self._charge(response_work(len(response)))
         self._call.respond(response, trailers_of(self._context.timeline, self._call.headers))
         if claim is not None:
             claim.set(len(response))
             self._call.release_when_sent(claim)
-        if not self._context.hops:
+        if not self._context.hops and self._request is not None:
             self._service.services.activity.on_response(self._request, response, self._context.user)
 
     def _wait_for_room(self, admitted: Admitted, size_bytes: int) -> None:
@@ -412,27 +422,30 @@ class _Request:
         if isinstance(outcome, KvnodeError):
             self.set_exception(outcome)
         else:
-            self.start()
+            self._start()
 
     def set_exception(self, error: KvnodeError, /) -> None:
         """Send the error, unless a read has stopped early because its response has found no room."""
         admitted = self._admitted
         if admitted is not None and admitted.refused_bytes and not may_write(self._request):
-            # The full size is unknown. Doubling limits both the repetitions and the unused room.
-            self._wait_for_room(
-                admitted, min(2 * admitted.refused_bytes, limits.BATCH_RESPONSE_SIZE_BYTES_MAX)
-            )
+            # The full size may be unknown. Doubling limits both the repetitions and the unused room.
+            doubled = min(2 * admitted.refused_bytes, limits.BATCH_RESPONSE_SIZE_BYTES_MAX)
+            self._wait_for_room(admitted, max(doubled, admitted.refused_bytes))
             return
         self._end(error)
         if not self._context.hops:
             self._service.services.activity.on_error(self._request, error, self._context.user)
         self._call.fail(error, trailers_of(self._context.timeline, self._call.headers))
 
-    def _end(self, error: BaseException | None) -> None:
+    def _release(self) -> None:
         self._is_done = True
         self._operation = None
+        if self._parse is not None:
+            self._parse = None
+            self._service.services.deadlines.remove(self)
         if self._admitted is not None:
             self._admitted.end()
-        if isinstance(self._request, BatchRequest):
-            self._service.large_requests.on_batch_ended(self._call)
+
+    def _end(self, error: BaseException | None) -> None:
+        self._release()
         self._service.instrumentation.finish(self._context.timeline, error)

@@ -55,12 +55,11 @@ class LeaseHandlers:
 
     async def _renew(self, request: kv_pb2.RenewRequest, context: RequestContext) -> kv_pb2.RenewResponse:
         """Serve a renewal within its caller's own limit, regardless of other load (invariant 21)."""
-        caller = f"user {context.user}" if context.user else f"the connection from {context.timeline.peer}"
         shards = len(set(map(shard_of_lease, request.leases)))
         weight = 1 + len(request.leases) + limits.RENEW_CALL_WEIGHT * shards
         weight += sum(limits.RENEW_KEY_WEIGHT + len(expected.key) // 64 for expected in request.keys)
-        self.admission.begin_renewal(caller, weight)
+        self.admission.begin_renewal(context.flow, weight)
         try:
             return await self.router.renew(request, context)
         finally:
-            self.admission.end_renewal(caller, weight)
+            self.admission.renewals.release(context.flow, weight)

@@ -7,7 +7,7 @@ from typing import Final, TypeAlias
 
 from google.protobuf.message import DecodeError
 
-from kvapi.v1 import kv_pb2
+from kvapi.v1 import keyspaces_pb2, kv_pb2
 from kvnode import limits
 from kvnode.codec import protobuf
 from kvnode.codec.errors import TooManyParts
@@ -45,6 +45,8 @@ KvRequest: TypeAlias = (
 
 KEYSPACES_SERVICE: Final = "kvapi.v1.Keyspaces"
 _KEYSPACES_PATH: Final = f"/{KEYSPACES_SERVICE}/"
+_COUNTED_PARTS_MAX: Final = 2 * limits.BATCH_OPERATIONS_MAX
+_UNCOUNTED_SIZE_BYTES_MAX: Final = 1_024
 WRITE_REQUESTS: Final = (
     PutRequest,
     DeleteRequest,
@@ -74,7 +76,8 @@ class Method:
         self.label = name.lower()
         """The operation's name in metrics and traces."""
         self.is_renewal = name in ("Renew", "KeepAlive")
-        self.has_operations = name in ("Batch", "Txn") and service != KEYSPACES_SERVICE
+        self.is_read = name in ("Get", "Range", "Operation", "Leases")
+        self._has_operations = name in ("Batch", "Txn") and service != KEYSPACES_SERVICE
         self._decode = decode
         is_native = service != KEYSPACES_SERVICE
         self._size_bytes_max = request_size_bytes_max(self.path)
@@ -85,6 +88,18 @@ class Method:
         method = Method(self.name, self._decode, self.service)
         method.label = label
         return method
+
+    def operations_in(self, message: bytes) -> int:
+        """Estimate the operations of a request without parsing it, which takes fifty times its size."""
+        if self._has_operations:
+            fields = protobuf.Reader(message, _COUNTED_PARTS_MAX).count_fields()
+            return min(fields, limits.BATCH_OPERATIONS_MAX)
+        if len(message) <= _UNCOUNTED_SIZE_BYTES_MAX or self.service != KEYSPACES_SERVICE:
+            return 0
+        return (
+            protobuf.Reader(message, _COUNTED_PARTS_MAX).measure(keyspaces_pb2.KeyspaceRequest.DESCRIPTOR)
+            // 2
+        )
 
     def parse(self, message: bytes) -> KvRequest:
         """Return the request. Raise `InvalidRequest` if it is malformed or too large."""

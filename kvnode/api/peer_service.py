@@ -72,7 +72,7 @@ class PeerService:
         unsent_bytes: Callable[[], int],
     ) -> RelayReceiver:
         receiver = self._relays[call] = self._endpoint.open_relay(
-            peer, send, end, lambda: unsent_bytes() > self._memory.relayed_responses_bytes
+            peer, send, end, lambda more: unsent_bytes() + more > self._memory.relayed_responses_bytes
         )
         if self._ended:
             receiver.drain()

@@ -18,6 +18,7 @@ from kvnode.peer.relay_server import Handler, RelayedCall
 from kvnode.protocol.two_phase_commit.messages import Request
 from kvnode.routing.operation import Callback, Operation
 from kvnode.routing.reads import ConfirmReadIndex
+from kvnode.runtime.call import Call
 from kvnode.runtime.request_context import RequestContext
 from kvnode.transactions import participants
 from kvnode.types import NodeName, Seconds
@@ -50,23 +51,7 @@ class RelayedMethods:
         # response to a write if the rules change later.
         call.check_access_rules()
         call.hops = max(call.hops, 1)
-        if not self._kv.admit(method, call, ""):
-            return
-        if self._kv.may_parse(method, message):
-            self._serve(method, call, message)
-        else:
-            start = partial(self._on_turn, method, call, message)
-            self._kv.wait_for_turn(method, call, call.sender, message, start)
-
-    def _on_turn(self, method: methods.Method, call: RelayedCall, message: bytes) -> None:
-        call.check_access_rules()
-        if self._kv.admit_again(method, call, ""):
-            self._serve(method, call, message)
-
-    def _serve(self, method: methods.Method, call: RelayedCall, message: bytes) -> None:
-        request = method.parse(message)
-        call.is_read = not methods.may_write(request)
-        self._kv.serve(method, call, request, len(message), "")
+        self._kv.serve(method, call, "", call.flow, message, partial(_parse_forwarded, method, call, message))
 
     def _read_index(self, call: RelayedCall, message: bytes) -> None:
         request = _parse(ReadIndexRequest.decode, message)
@@ -90,6 +75,16 @@ class RelayedMethods:
     def _deadline_of(self, call: RelayedCall) -> Seconds:
         latest = self._kv.services.driver.time() + limits.REQUEST_WAIT_S_MAX
         return latest if call.deadline is None else min(call.deadline, latest)
+
+
+def _parse_forwarded(
+    method: methods.Method, call: RelayedCall, message: bytes, has_waited: bool
+) -> tuple[Call, methods.KvRequest]:
+    if has_waited:
+        call.check_access_rules()
+    request = method.parse(message)
+    call.is_read = not methods.may_write(request)
+    return call, request
 
 
 def _parse(decode: Callable[[bytes], M], message: bytes) -> M:

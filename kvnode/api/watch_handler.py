@@ -63,7 +63,7 @@ async def _listen(
     try:
         async for request in requests:
             if isinstance(request, kv_pb2.WatchRequest):
-                await watches.wait_to_parse(request, stream.user)
+                await watches.wait_to_parse(request, stream.flow)
             _handle(stream, shards, request)
             count += 1
             if count % REQUESTS_PER_ITERATION == 0:

@@ -1,4 +1,4 @@
-"""Applies the memory budget to a node's kvwire servers (invariants 15 and 21).
+"""Applies the memory budget to a node's kvwire servers (invariants 15 and 39).
 
 A client may send one stream window of each request without asking. The rest of a larger request needs credit,
 which it gets when earlier large requests have ended. Flow control cannot hold back the first windows, so a
@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import Counter
 from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final, NamedTuple
@@ -23,6 +22,7 @@ from kvnode.api.admission import no_memory_for_request
 from kvnode.errors import KvnodeError
 from kvnode.limits import REQUEST_WAIT_S_MAX
 from kvnode.memory_budget import MEMORY_ADVICE, MemoryBudget
+from kvnode.scheduling.shared_limit import SharedLimit
 from kvwire.core import limits
 from kvwire.core.memory_quota import MemoryQuota
 
@@ -36,31 +36,25 @@ WAIT_SHARE: Final = 0.5
 
 
 class _Pool:
-    """Bytes that calls hold. Above the limit, a connection that holds nothing may use half as much again."""
+    """Bytes that calls hold. Their users are not known yet, so each connection is a flow."""
 
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes = limit_bytes
-        self._total_bytes = 0
-        self._calls_by_connection = Counter[object]()
+        self._held = SharedLimit("bytes of requests are arriving")
         self.sizes: dict[kvwire.ServerCall, int] = {}
 
     def acquire(self, call: kvwire.ServerCall, size_bytes: int) -> bool:
         """Count the call if the limit is not reached yet. Its size does not matter, so no request starves."""
-        reserve_bytes = 0 if call.connection in self._calls_by_connection else self._limit_bytes // 2
-        if self._total_bytes >= self._limit_bytes + reserve_bytes:
+        if not self._held.admits(call.protocol.peer, self._limit_bytes):
             return False
         self.sizes[call] = size_bytes
-        self._total_bytes += size_bytes
-        self._calls_by_connection[call.connection] += 1
+        self._held.add(call.protocol.peer, size_bytes)
         return True
 
     def release(self, call: kvwire.ServerCall) -> None:
         """Stop counting the call, if it counts."""
         if call in self.sizes:
-            self._total_bytes -= self.sizes.pop(call)
-            self._calls_by_connection[call.connection] -= 1
-            if not self._calls_by_connection[call.connection]:
-                del self._calls_by_connection[call.connection]
+            self._held.release(call.protocol.peer, self.sizes.pop(call))
 
 
 class _Wait(NamedTuple):

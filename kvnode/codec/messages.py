@@ -4517,7 +4517,17 @@ class TxnResponse(protobuf.Message):
 class RelayCall(protobuf.Message):
     """The message `kvapi.v1.RelayCall`."""
 
-    __slots__ = ("hops", "id", "method", "nonblocking", "request", "timeout_us", "traceparent", "tracestate")
+    __slots__ = (
+        "flow",
+        "hops",
+        "id",
+        "method",
+        "nonblocking",
+        "request",
+        "timeout_us",
+        "traceparent",
+        "tracestate",
+    )
 
     def __init__(
         self,
@@ -4530,6 +4540,7 @@ class RelayCall(protobuf.Message):
         traceparent: str = "",
         tracestate: str = "",
         nonblocking: bool = False,
+        flow: str = "",
     ) -> None:
         self.id = id
         self.method = method
@@ -4539,6 +4550,7 @@ class RelayCall(protobuf.Message):
         self.traceparent = traceparent
         self.tracestate = tracestate
         self.nonblocking = nonblocking
+        self.flow = flow
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -4558,6 +4570,8 @@ class RelayCall(protobuf.Message):
             protobuf.write_text(out, 7, self.tracestate)
         if self.nonblocking:
             protobuf.write_boolean(out, 8, self.nonblocking)
+        if self.flow:
+            protobuf.write_text(out, 9, self.flow)
         return out.getvalue()
 
     @staticmethod
@@ -4591,6 +4605,8 @@ class RelayCall(protobuf.Message):
                 decoded.tracestate = reader.text()
             elif tag == 64:
                 decoded.nonblocking = reader.boolean()
+            elif tag == 74:
+                decoded.flow = reader.text()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -4725,12 +4741,65 @@ class RelayResult(protobuf.Message):
         return decoded
 
 
+class RelayPart(protobuf.Message):
+    """The message `kvapi.v1.RelayPart`."""
+
+    __slots__ = ("data", "id", "offset", "size_bytes")
+
+    def __init__(self, *, id: int = 0, size_bytes: int = 0, offset: int = 0, data: bytes = b"") -> None:
+        self.id = id
+        self.size_bytes = size_bytes
+        self.offset = offset
+        self.data = data
+
+    def encode(self) -> bytes:
+        out = BytesWriter()
+        if self.id:
+            protobuf.write_uint64(out, 1, self.id)
+        if self.size_bytes:
+            protobuf.write_uint64(out, 2, self.size_bytes)
+        if self.offset:
+            protobuf.write_uint64(out, 3, self.offset)
+        if len(self.data):
+            protobuf.write_blob(out, 4, self.data)
+        return out.getvalue()
+
+    @staticmethod
+    def decode(data: bytes, parts_max: int = protobuf.UNLIMITED) -> RelayPart:
+        """Decode the message. See `Reader` for `parts_max` and the errors."""
+        try:
+            return RelayPart.read(Reader(data, parts_max), len(data))
+        except UnusualEncoding:
+            data = protobuf.normalize(relay_pb2.RelayPart, data, parts_max)
+        return RelayPart.read(Reader(data, parts_max), len(data))
+
+    @staticmethod
+    def read(reader: Reader, end: int) -> RelayPart:
+        """Read the message that extends to the offset `end`."""
+        decoded = RelayPart()
+        while reader.at < end:
+            tag = reader.tag()
+            if tag == 8:
+                decoded.id = reader.uint64()
+            elif tag == 16:
+                decoded.size_bytes = reader.uint64()
+            elif tag == 24:
+                decoded.offset = reader.uint64()
+            elif tag == 34:
+                decoded.data = reader.blob()
+            else:
+                raise UnusualEncoding
+        reader.leave(end)
+        return decoded
+
+
 class RelayResponse(protobuf.Message):
     """The message `kvapi.v1.RelayResponse`."""
 
-    __slots__ = ("message", "received_bytes", "results")
+    __slots__ = ("message", "part", "received_bytes", "results")
     MESSAGE_FIELD: Final = 1
     RESULTS_FIELD: Final = 2
+    PART_FIELD: Final = 4
 
     def __init__(
         self,
@@ -4738,10 +4807,12 @@ class RelayResponse(protobuf.Message):
         message: Message | None = None,
         results: list[RelayResult] | None = None,
         received_bytes: int = 0,
+        part: RelayPart | None = None,
     ) -> None:
         self.message = message
         self.results: list[RelayResult] = [] if results is None else results
         self.received_bytes = received_bytes
+        self.part = part
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -4751,6 +4822,8 @@ class RelayResponse(protobuf.Message):
             protobuf.write_blob(out, 2, results_item.encode())
         if self.received_bytes:
             protobuf.write_uint64(out, 3, self.received_bytes)
+        if self.part is not None:
+            protobuf.write_blob(out, 4, self.part.encode())
         return out.getvalue()
 
     @staticmethod
@@ -4774,6 +4847,8 @@ class RelayResponse(protobuf.Message):
                 decoded.results.append(RelayResult.read(reader, reader.enter()))
             elif tag == 24:
                 decoded.received_bytes = reader.uint64()
+            elif tag == 34 and decoded.part is None:
+                decoded.part = RelayPart.read(reader, reader.enter())
             else:
                 raise UnusualEncoding
         reader.leave(end)

@@ -11,13 +11,13 @@ from __future__ import annotations
 from bisect import bisect_left
 from typing import Final
 
-from kvnode import limits
 from kvnode.codec.messages import ResolveCommand
 from kvnode.concurrency.prepare_queue import PrepareQueue
 from kvnode.protocol.two_phase_commit.lock_queue import LockQueue, Waiter
 from kvnode.protocol.two_phase_commit.locks import WORK_COUNTED_MIN, Locks, LockTable
 from kvnode.runtime.waiters import resolve
-from kvnode.runtime.work_queue import WorkQueue
+from kvnode.scheduling.scheduler import Scheduler
+from kvnode.scheduling.shared_limit import SharedLimit
 from kvnode.shard.budget import read_cost
 from kvnode.shard.evaluate import effects_of, written_keys
 from kvnode.shard.replica import Replica
@@ -31,8 +31,8 @@ _CLAIM_WORK: Final = 4
 class ShardQueue:
     """The lock queue and claims of one shard. It is notified when locks are released."""
 
-    def __init__(self, replica: Replica, work_queue: WorkQueue) -> None:
-        self._work_queue = work_queue
+    def __init__(self, replica: Replica, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
         self._is_wake_deferred = False
         self._deferred: list[Txn] = []
         """The transactions that wait for room in the work queue before they join `queue`, oldest first."""
@@ -43,7 +43,7 @@ class ShardQueue:
         """The locks promised to dequeued transactions whose prepares are not applied yet."""
         self.releasing: dict[Txn, ResolveCommand | None] = {}
         """The transactions whose outcome is proposed but not applied. None stands for a decision."""
-        self.waiters = limits.SharedLimit("requests are waiting for locks", shard=replica.shard)
+        self.waiters = SharedLimit("requests are waiting for locks", shard=replica.shard)
         """The count of queued requests and of reads that wait for a transaction to finish."""
 
     def conflicts(self, wanted: Locks, me: Txn | None) -> tuple[Txn, ...]:
@@ -53,7 +53,7 @@ class ShardQueue:
         held = self._holders(wanted, me)
         claimed = self.claims.conflicts(wanted, me)
         if work := locks.take_work() + self.claims.take_work():
-            self._work_queue.charge_locks(work)
+            self._scheduler.charge_locks(work)
         return held + claimed if claimed else held
 
     def _upgraded(self, wanted: Locks) -> Locks:
@@ -93,7 +93,7 @@ class ShardQueue:
                 operations = [operation for operation in branch if key in written_keys([operation])]
                 for write in effects_of(operations, machine.rows, {}):
                     version = write.staged_version(prepared.index, command.committed_at)
-                    self._work_queue.charge(len(branch) + read_cost(key, len(version.value or b"")))
+                    self._scheduler.charge(len(branch) + read_cost(key, len(version.value or b"")))
                     return version
         return None
 
@@ -102,7 +102,7 @@ class ShardQueue:
         if not len(self.queue):
             return 0
         count = self.queue.count_ahead(wanted)
-        self._work_queue.charge_locks(self.queue.take_work())
+        self._scheduler.charge_locks(self.queue.take_work())
         return count
 
     def keep_place(self, me: Txn) -> None:
@@ -138,7 +138,7 @@ class ShardQueue:
             txn, held = waiter.blocker
             if (locks.held(txn) is held and txn not in self.releasing) or self.claims.held(txn) is held:
                 return False
-        if not self._work_queue.has_room_for_locks:
+        if not self._scheduler.has_room_for_locks:
             self._defer_wake()
             return False
         table = locks
@@ -152,7 +152,7 @@ class ShardQueue:
             waiter.blocker = (holders[-1], table.held(holders[-1]))
         elif waiter.wanted.count >= WORK_COUNTED_MIN:
             work += _CLAIM_WORK * waiter.wanted.count
-        self._work_queue.charge_locks(work)
+        self._scheduler.charge_locks(work)
         return not holders
 
     def claim(self, me: Txn, wanted: Locks) -> None:
@@ -168,21 +168,21 @@ class ShardQueue:
         """Wake the waiters whose locks are free. If that is much work, a later iteration continues it."""
         if self._is_wake_deferred or not len(self.queue):
             return
-        if not self._work_queue.has_room_for_locks:
+        if not self._scheduler.has_room_for_locks:
             self._defer_wake()
             return
         for waiter in self.queue.take_next(self._may_proceed):
             if waiter.me is not None:
                 self.claim(waiter.me, waiter.wanted)
             resolve(waiter.token, None)
-        self._work_queue.charge_locks(self.queue.take_work() + self.claims.take_work())
+        self._scheduler.charge_locks(self.queue.take_work() + self.claims.take_work())
         if len(self.queue) and not self.replica.waiters.is_closed:
             self.replica.waiters.for_end(self)
 
     def _defer_wake(self) -> None:
         if not self._is_wake_deferred:
             self._is_wake_deferred = True
-            self._work_queue.defer("", "wake", self._resume_wake)
+            self._scheduler.defer("", "wake", self._resume_wake)
 
     def _resume_wake(self) -> None:
         self._is_wake_deferred = False
@@ -194,7 +194,7 @@ class ShardQueue:
         self.queue.add(waiter)
         if waiter.me is not None:
             self._remove_deferred(waiter.me)
-        self._work_queue.charge_locks(self.queue.take_work())
+        self._scheduler.charge_locks(self.queue.take_work())
         self.wake()
 
     def remove(self, waiter: Waiter) -> None:
@@ -220,15 +220,15 @@ class ShardQueue:
 class LockClaims:
     """Grants and releases the claims in all shards on this node."""
 
-    def __init__(self, work_queue: WorkQueue) -> None:
-        self._work_queue = work_queue
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
         self.queues: dict[Shard, ShardQueue] = {}
 
     def queue_of(self, replica: Replica) -> ShardQueue:
         """Return the replica's queue, and create it if necessary."""
         shard_queue = self.queues.get(replica.shard)
         if shard_queue is None or shard_queue.replica is not replica:
-            shard_queue = ShardQueue(replica, self._work_queue)
+            shard_queue = ShardQueue(replica, self._scheduler)
             self.queues[replica.shard] = shard_queue
         return shard_queue
 
@@ -238,7 +238,7 @@ class LockClaims:
         if shard_queue is None:
             locks = replica.machine.transactions.locks
             holders = locks.conflicts(wanted)
-            self._work_queue.charge_locks(locks.take_work())
+            self._scheduler.charge_locks(locks.take_work())
             return not holders
         return not shard_queue.conflicts(wanted, None)
 
@@ -248,7 +248,7 @@ class LockClaims:
         The caller must call `release` in either case, because the transaction may keep a place in the queue.
         """
         shard_queue = self.queue_of(replica)
-        if not self._work_queue.has_room_for_locks:
+        if not self._scheduler.has_room_for_locks:
             shard_queue.keep_place(me)
             return False
         if len(shard_queue.queue) or shard_queue.is_behind_deferred(me) or shard_queue.conflicts(wanted, me):

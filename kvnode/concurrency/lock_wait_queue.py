@@ -33,7 +33,7 @@ from kvnode.protocol.two_phase_commit.lock_queue import Waiter
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks, deletion_of, wounded_by
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.timeouts import wait_for_change
-from kvnode.runtime.work_queue import WorkQueue
+from kvnode.scheduling.scheduler import Scheduler
 from kvnode.shard.replica import Replica
 from kvnode.shard.waiters import ShardWaiters
 from kvnode.types import Hlc, Index, Seconds, Shard, Txn
@@ -55,16 +55,16 @@ class LockWaitQueue:
         clock: Callable[[], Hlc],
         check_serving: Callable[[], None],
         push: Callable[[Shard, Txn], None],
-        work_queue: WorkQueue,
+        scheduler: Scheduler,
         activity: Activity,
     ) -> None:
         """Create the queues. `check_serving` must raise an error if the node is stopping."""
         self._loop = loop
         self._clock = clock
         self._check_serving = check_serving
-        self._work_queue = work_queue
+        self._scheduler = scheduler
         self._activity = activity
-        self.claims = LockClaims(work_queue)
+        self.claims = LockClaims(scheduler)
         self.queues = self.claims.queues
         self.mean_hold_time: Seconds = 0.0
         """The moving average of the time from a transaction's first lock to its decision."""
@@ -234,7 +234,7 @@ class LockWaitQueue:
         """Return the first of the targets for which `until_readable` would wait, if there is one."""
         locks = replica.machine.transactions.locks
         written = locks.writers_by_target(targets)
-        self._work_queue.charge_locks(locks.take_work())
+        self._scheduler.charge_locks(locks.take_work())
         for target, writers in written:
             if self._prepared_up_to(replica, writers, index):
                 return target
@@ -253,7 +253,7 @@ class LockWaitQueue:
         """Return the transactions with write locks on `wanted`."""
         locks = replica.machine.transactions.locks
         writers = locks.conflicts(Locks((), wanted.writes + wanted.reads, wanted.ranges))
-        self._work_queue.charge_locks(locks.take_work())
+        self._scheduler.charge_locks(locks.take_work())
         return writers
 
     def lowest_prepare_index(self, replica: Replica, wanted: Locks) -> Index | None:
@@ -267,14 +267,14 @@ class LockWaitQueue:
 
     async def _until_room(self, context: RequestContext) -> None:
         """Wait for a later iteration if the checks of locks have used up this one."""
-        if not self._work_queue.has_room_for_locks:
+        if not self._scheduler.has_room_for_locks:
             work = limits.REQUESTS_WORK_MAX // DEFERRED_CHECKS_PER_ITERATION
-            await self._work_queue.reserve(context.user, "locks", work)
+            await self._scheduler.reserve(context.flow, "locks", work, context.timeline)
 
     async def _until_room_to_join(
         self, shard_queue: ShardQueue, context: RequestContext, me: Txn | None
     ) -> None:
-        if me is not None and not self._work_queue.has_room_for_locks:
+        if me is not None and not self._scheduler.has_room_for_locks:
             shard_queue.keep_place(me)
         await self._until_room(context)
 
@@ -306,12 +306,12 @@ class LockWaitQueue:
     def _admitted(self, shard_queue: ShardQueue, context: RequestContext) -> Iterator[None]:
         """Park the request and count it as a waiter. Raise `Overloaded` if the shard has too many."""
         self._check_serving()
-        shard_queue.waiters.acquire(context.user, limits.LOCK_WAITERS_PER_SHARD_MAX)
+        shard_queue.waiters.acquire(context.flow, limits.LOCK_WAITERS_PER_SHARD_MAX)
         try:
             with context.long_wait:
                 yield
         finally:
-            shard_queue.waiters.release(context.user)
+            shard_queue.waiters.release(context.flow)
 
     def _timeout_message(self, replica: Replica, holders: tuple[Txn, ...]) -> str:
         expired = f"shard {replica.shard}: the deadline expired"

@@ -4,7 +4,7 @@ Room under those limits is held like a lock. Transactions that fill one shard ma
 which is filled by transactions that wait for the first. Wound-wait therefore applies to room as well.
 
 Invariants:
-- Room goes to small prepares before large ones, and otherwise to the oldest (invariant 21).
+- Room goes to small prepares before large ones, and otherwise to the oldest.
 - While the queue stands still, transactions that are younger than the shard's oldest waiter are pushed. That
   waiter may be in the lock queue, because a prepare keeps its claim while it waits here.
 

@@ -260,13 +260,6 @@ class Security(Section):
 
     Each write then needs its own asyncio task, which is slower.
     """
-    waiting_per_user_max: int = Field(default=2_048, ge=1)
-    """The maximum number of one user's operations that may wait on this node for a session, a lock or a key
-    reservation.
-
-    Further operations are rejected with OVERLOADED. Operations that are being executed do not count, so this
-    does not limit throughput.
-    """
 
 
 class FailureDetection(Section):

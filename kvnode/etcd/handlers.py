@@ -32,7 +32,7 @@ from kvnode.routing.router import Router
 from kvnode.runtime.request_context import LongWait, RequestContext
 from kvnode.runtime.response_memory import no_room
 from kvnode.runtime.timeouts import wait_for_event
-from kvnode.runtime.work_queue import WorkQueue
+from kvnode.scheduling.scheduler import Scheduler
 from kvnode.shard.budget import copy_cost, read_cost
 from kvnode.shard.evaluate import check_lease_keys
 from kvnode.shard.keyspace.history import Keyspace
@@ -51,8 +51,6 @@ LARGE_REVISION_SHARE: Final = 0.75
 """The share of its time for which a request reads a large revision. The response must not be too late."""
 CHANGES_READ_AGAIN_MAX = 20_000
 """A revision with more changes is reported as compacted if one request cannot read it."""
-ENVELOPE_SIZE_BYTES = 1024
-"""The most that a response adds to its events."""
 LISTED_PER_TURN = 2_000
 """The leases, or the keys of a lease, that a request lists before other work gets a turn."""
 SMALL_READ_WORK = 100
@@ -67,7 +65,7 @@ class Handlers:
     lease_handlers: LeaseHandlers
     watches: WatchManager
     space: Space
-    work_queue: WorkQueue
+    scheduler: Scheduler
 
     async def keep_alive(self, replica: Replica, request: KeyspaceRequest, context: RequestContext) -> bytes:
         """Renew a lease with the lessor's next entry. An unknown lease gets the TTL 0."""
@@ -101,7 +99,7 @@ class Handlers:
         assert asked is not None
         await self._catch_up(replica, context)
         if asked.keys:
-            await self.work_queue.reserve(context.user, "leases", LISTED_PER_TURN)
+            await self.scheduler.reserve(context.flow, "leases", LISTED_PER_TURN, context.timeline)
             await self._until_deleted(replica, prefix_of(request.keyspace), context)
         keyspace = keyspace_of(replica, request)
         expiry = replica.machine.expiry
@@ -134,7 +132,7 @@ class Handlers:
         start: bytes | None = keyspace.prefix
         while start is not None:
             if start != keyspace.prefix:
-                await self.work_queue.reserve(context.user, "leases", LISTED_PER_TURN)
+                await self.scheduler.reserve(context.flow, "leases", LISTED_PER_TURN, context.timeline)
                 await self._until_deleted(replica, keyspace.prefix, context)
             _check_history(replica, keyspace, None)
             check_lease_keys(replica.machine.expiry, lease, prefixes)
@@ -163,7 +161,7 @@ class Handlers:
         work = 0
         while revision <= last:
             if work <= 0:
-                await self.work_queue.reserve(context.user, "leases", LISTED_PER_TURN)
+                await self.scheduler.reserve(context.flow, "leases", LISTED_PER_TURN, context.timeline)
                 self.router.local.check_hosted(replica)
                 _check_history(replica, keyspace, revision)
                 work = LISTED_PER_TURN
@@ -182,7 +180,7 @@ class Handlers:
 
     async def leases(self, replica: Replica, request: KeyspaceRequest, context: RequestContext) -> bytes:
         """List the keyspace's leases. A lease that is granted or that ends meanwhile may be missing."""
-        await self.work_queue.reserve(context.user, "leases", LISTED_PER_TURN)
+        await self.scheduler.reserve(context.flow, "leases", LISTED_PER_TURN, context.timeline)
         self.router.local.check_hosted(replica)
         keyspace = keyspace_of(replica, request)
         expiry = replica.machine.expiry
@@ -190,7 +188,7 @@ class Handlers:
         named = list(expiry.names.by_lease)
         for first in range(0, len(named), LISTED_PER_TURN):
             if first:
-                await self.work_queue.reserve(context.user, "leases", LISTED_PER_TURN)
+                await self.scheduler.reserve(context.flow, "leases", LISTED_PER_TURN, context.timeline)
             active = (
                 lease for lease in named[first : first + LISTED_PER_TURN] if lease in expiry.leases.active
             )
@@ -235,7 +233,7 @@ class Handlers:
         assert response.header is not None
         is_woken = asyncio.Event()
         watch_filter = filter_of(request.keyspace, asked)
-        watcher = KeyspaceWatcher(group, keyspace, watch_filter, start, is_woken.set, context.user)
+        watcher = KeyspaceWatcher(group, keyspace, watch_filter, start, is_woken.set, context.flow)
         events = b""
         try:
             events = await self._fill(response, watcher, is_woken, asked.wait, context)
@@ -261,18 +259,15 @@ class Handlers:
         left = context.deadline - loop.time()
         waits_until = loop.time() + min(CHANGES_WAIT, max(CHANGES_WAIT_MIN, left / 2))
         reads_until = max(waits_until, loop.time() + left * LARGE_REVISION_SHARE)
-        size_max = limits.forwarded_response_size_bytes_max() - ENVELOPE_SIZE_BYTES
         while True:
             is_woken.clear()
             events = b""
             revision = watcher.revision
             if watcher.is_readable:
-                events, revision = await self.work_queue.run(
-                    context.user, "changes", partial(self._read, watcher, context.long_wait)
+                events, revision = await self.scheduler.run(
+                    context.flow, "changes", partial(self._read, watcher, context.long_wait), context.timeline
                 )
             response.header.revision = revision
-            if context.hops and max(len(events), watcher.held_bytes) > size_max:
-                raise watcher.give_up(revision if events else revision + 1)
             # The next request would begin a large revision again, and perhaps never finish it either.
             until = reads_until if watcher.is_within_revision else waits_until
             is_late = loop.time() >= until
@@ -297,7 +292,7 @@ class Handlers:
         events = b"" if batch is None else batch.data()
         work = int(ITERATION_BUDGET_US - budget.left_us) + copy_cost(len(events))
         if work >= SMALL_READ_WORK:
-            self.work_queue.charge(work)
+            self.scheduler.charge(work)
         return events, watcher.revision
 
 

@@ -146,7 +146,7 @@ class KeyspaceWrite(StrongWrite):
             self.is_repeatable = self.is_patient = True
         self._large_reads = large_reads
         self._has_begun = False
-        # The first node with a replica adds them, because a forwarded response has a size limit.
+        # The first node with a replica adds them, which spares the leader the work.
         self._adds_deleted_keys = (
             request.put is None
             and not request.omits_deleted_keys
@@ -198,17 +198,9 @@ class KeyspaceWrite(StrongWrite):
             read = ReadDeletedKeys(
                 self.services, self.context, request, self._writes, self._large_reads, response
             )
-            self.run(read, self._on_deleted_keys)
+            self.run(read, self.finish)
         else:
             self.finish(response)
-
-    def _on_deleted_keys(self, response: bytes) -> None:
-        if self.context.hops and len(response) > limits.forwarded_response_size_bytes_max():
-            raise KeyspaceError(
-                f"its {len(response)} bytes are too many for a node without a replica of the keyspace",
-                kind=ErrorKind.TOO_MUCH_WORK,
-            )
-        self.finish(response)
 
     def final_error(self, error: KvnodeError) -> KvnodeError:
         """Return the error for the client, which is not definite once a deletion in steps has begun."""
@@ -321,7 +313,8 @@ class ReadKeys(KeyspaceRead):
         self._run = _Run(replica, keyspace, evaluation, self.slices_of(replica, evaluation))
         if self._read_slice(self._run):
             if self._large_reads.is_full() and not self.reserve_room():
-                raise no_room()  # `KvService` repeats the request when there is room.
+                # `KvService` repeats the request when there is room, and so does a forwarding node.
+                raise no_room(kind=ErrorKind.RESPONSES) if self.context.hops else no_room()
             self._large_reads.add(self)
 
     def reserve_room(self) -> bool:
@@ -466,7 +459,7 @@ class LargeReads:
     """Gives one slice per loop iteration to the reads that need several, in turn.
 
     While their responses exceed a memory limit together, the largest read continues, and alternates with the
-    reads that hold nothing or whose users hold little. The other reads wait.
+    reads that hold nothing or whose flows hold little. The other reads wait.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, memory: MemoryBudget) -> None:
@@ -519,12 +512,12 @@ class LargeReads:
         self._schedule()
 
     def _next_modest(self, reads: list[ReadKeys]) -> ReadKeys | None:
-        """Return the first queued read that holds nothing, such as a count, or whose user holds little."""
-        by_user: dict[str, int] = {}
+        """Return the first queued read that holds nothing, such as a count, or whose flow holds little."""
+        by_flow: dict[str, int] = {}
         for read in reads:
-            by_user[read.context.user] = by_user.get(read.context.user, 0) + read.size_bytes
+            by_flow[read.context.flow] = by_flow.get(read.context.flow, 0) + read.size_bytes
         for read in self._queue:
-            if not read.size_bytes or by_user[read.context.user] < self.memory.responses_bytes // 4:
+            if not read.size_bytes or by_flow[read.context.flow] < self.memory.responses_bytes // 4:
                 return read
         return None
 

@@ -5,7 +5,7 @@ unread response until then. Each request is authorized and routed like any other
 
 Invariant 15: if a full pool discards that response, the watch asks for the same events again when its stream
 is served. The transport cannot discard it, because a stream that waits for room has no blocked output.
-Small responses are discarded in the same way if too many of them wait (invariant 21).
+Small responses are discarded in the same way if too many of them wait (invariant 40).
 """
 
 from __future__ import annotations

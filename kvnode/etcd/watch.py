@@ -132,10 +132,11 @@ class WatchStream:
         self._backend = session.backend
         self._manager = session.backend.watches
         self._shard = self._backend.shard_map.shard_of(prefix_of(self._backend.keyspace))
-        self.user = authorization.caller.user
+        user = authorization.caller.user
+        self._flow = user or session.address
         assert session.sender is not None
         self.output: StreamOutput[Watch] = StreamOutput(
-            self._manager, self.user, session.address, session.sender, self._produce, self._end_watches
+            self._manager, user, session.address, session.sender, self._produce, self._end_watches
         )
         self._watches: dict[int, Watch] = {}
         self._next_id = 0
@@ -258,13 +259,13 @@ class WatchStream:
         )
 
     def _add(self, watch: Watch) -> None:
-        self._manager.check_limits(1, watch.size_bytes, self.user, is_resumed=watch.asked.start_revision > 0)
+        self._manager.check_limits(1, watch.size_bytes, self._flow, is_resumed=watch.asked.start_revision > 0)
         group = self._manager.watcher_group(self._shard)
         keyspace = self._local_keyspace()
         if group is not None and keyspace is not None:
             watch_filter = filter_of(self._backend.keyspace, watch.asked)
             reader = KeyspaceWatcher(
-                group, keyspace, watch_filter, watch.first_revision, watch.wake, self.user
+                group, keyspace, watch_filter, watch.first_revision, watch.wake, self._flow
             )
             if self._session.requires_leader:
                 reader.staleness_max = NO_LEADER_AFTER
@@ -278,7 +279,7 @@ class WatchStream:
             watch.id = self._next_id
             self._next_id += 1
         self._watches[watch.id] = watch
-        self._manager.count_watches(1, watch.size_bytes, self.user)
+        self._manager.count_watches(1, watch.size_bytes, self._flow)
         watch.wake()
 
     def _remote_reader(self, watch: Watch) -> RemoteWatcher:
@@ -288,7 +289,7 @@ class WatchStream:
         del self._watches[watch.id]
         self.output.due.pop(watch, None)
         watch.reader.close()
-        self._manager.count_watches(-1, -watch.size_bytes, self.user)
+        self._manager.count_watches(-1, -watch.size_bytes, self._flow)
 
     def _end_watches(self) -> None:
         for watch in list(self._watches.values()):

@@ -106,7 +106,7 @@ class KeyspaceWatcher:
         watch_filter: Filter,
         start_revision: int,
         wake: Callable[[], None],
-        user: str,
+        flow: str,
     ) -> None:
         """Join the watcher group, which may raise `Overloaded`. `wake` is called when there is work."""
         self._watchers = watchers
@@ -115,7 +115,7 @@ class KeyspaceWatcher:
         self._created = keyspace.info.created
         self._state = keyspace.info.state
         self._filter = watch_filter
-        self._user = user
+        self._flow = flow
         self.wake = wake
         self.staleness_max: Seconds = math.inf
         self.compacted = keyspace.info.compacted
@@ -125,7 +125,7 @@ class KeyspaceWatcher:
         self._position: Position = NO_POSITION
         """The place in the event buffer that corresponds to `_revision`, if it is known."""
         self._parts: _Parts | None = None
-        self._group = watchers.join(self, watch_filter, user)
+        self._group = watchers.join(self, watch_filter, flow)
         if start_revision < self.compacted:
             self._error = keyspace.compacted_error(start_revision)
         elif self._revision >= keyspace.info.revision and not self._awaits_deletion(keyspace):
@@ -169,11 +169,6 @@ class KeyspaceWatcher:
     def is_within_revision(self) -> bool:
         """True if the watcher has read a part of a large revision."""
         return self._parts is not None
-
-    @property
-    def held_bytes(self) -> int:
-        """The size of the events that the watcher has read of a large revision."""
-        return 0 if self._parts is None else self._parts.size_bytes
 
     @property
     def has_backlog(self) -> bool:
@@ -264,7 +259,7 @@ class KeyspaceWatcher:
         parts.ordinal = part.ordinal
         if parts.size_bytes > self._watchers.memory.keyspace_response_bytes:
             raise self.give_up(self._revision + 1)
-        self._watchers.hold_parts(self, self._user, parts.size_bytes)
+        self._watchers.hold_parts(self, self._flow, parts.size_bytes)
 
     def _drop_parts(self) -> None:
         if self._parts is not None:

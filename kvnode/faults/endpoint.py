@@ -58,7 +58,7 @@ class FaultyEndpoint:
         peer: str,
         send: OnRelayResponse,
         end: Callable[[KvnodeError | None], None],
-        is_congested: Callable[[], bool] | None = None,
+        is_congested: Callable[[int], bool] | None = None,
     ) -> RelayReceiver:
         """Serve a relay stream whose requests are dropped or delayed one by one."""
         return _FaultyRelayReceiver(self._endpoint.open_relay(peer, send, end, is_congested), self._links)

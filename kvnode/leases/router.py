@@ -243,7 +243,7 @@ class LeaseRouter:
             len(replica.machine.expiry.leases.active) // SORTED_PER_UNIT
             + limits.LEASES_PAGE_MAX * KEYS_LISTED
         )
-        await self.services.work_queue.reserve(context.user, "leases", work)
+        await self.services.scheduler.reserve(context.flow, "leases", work, context.timeline)
         self.local.check_hosted(replica)
         expiry = replica.machine.expiry
         ids = sorted(expiry.leases.active)

@@ -37,6 +37,7 @@ from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import Flusher
 from kvnode.runtime.node_status import NodeStatus
 from kvnode.runtime.tombstone_retention import TombstoneRetention
+from kvnode.scheduling.scheduler import Scheduler
 from kvnode.security.authenticator import Authenticator
 from kvnode.shard.replica import Replica
 from kvnode.space.accounting import Space
@@ -153,6 +154,13 @@ def collect_queues(
     proposed = space.log.proposed_bytes()
     yield Sample(families.PROPOSED_BYTES, (), proposed)
     yield Sample(families.QUEUE_FILL, ("proposed_bytes",), proposed / space.layout.proposed_bytes)
+
+
+def collect_scheduler(scheduler: Scheduler, fill: Callable[[], float]) -> Iterator[Sample]:
+    """Yield the lengths of the scheduler's queues, and how full the limit on requests in flight is."""
+    yield Sample(families.QUEUE_LENGTH, ("requests",), scheduler.turns.length)
+    yield Sample(families.QUEUE_LENGTH, ("writes",), scheduler.writes.length)
+    yield Sample(families.QUEUE_FILL, ("requests",), fill())
 
 
 def _queue(name: str, lengths: Sequence[int], limit: int) -> Iterator[Sample]:

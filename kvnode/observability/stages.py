@@ -20,6 +20,12 @@ if TYPE_CHECKING:
 
 ADMISSION: Final = "admission"
 """The request is validated and routed."""
+QUEUE: Final = "queue"
+"""The request waits for its flow's turn on the event loop."""
+WRITE_QUEUE: Final = "write_queue"
+"""The write waits for its flow's turn at the WAL, which has as many writes as it can sync at once."""
+RESPONSE_WAIT: Final = "response_wait"
+"""A large read waits until clients have read earlier responses."""
 LEADER_WAIT: Final = "leader_wait"
 """The request waits because no leader is known or leadership is being transferred."""
 LOCK_WAIT: Final = "lock_wait"
@@ -113,12 +119,12 @@ class Timeline:
     __slots__ = (
         "_attributes",
         "_clock",
-        "_current",
         "_span",
         "attributes",
         "began",
         "consistency",
         "count",
+        "current",
         "ended",
         "hops",
         "is_traced",
@@ -154,7 +160,8 @@ class Timeline:
         self.began = clock()
         self.ended = self.began
         """The end of the last completed stage, which after `finish` is the end of the request."""
-        self._current = ADMISSION
+        self.current = ADMISSION
+        """The name of the open stage, or an empty string after `finish`."""
         self._attributes: Attributes | None = None
         self._span: SpanContext | None = None
         self.stages: list[Stage] = []
@@ -180,8 +187,8 @@ class Timeline:
         self, stage: str, attributes: Attributes | None = None, span: SpanContext | None = None
     ) -> None:
         """End the current stage and begin `stage`."""
-        self._add(self._current, self._clock(), self._attributes, self._span)
-        self._current = stage
+        self._add(self.current, self._clock(), self._attributes, self._span)
+        self.current = stage
         self._attributes = attributes
         self._span = span
 
@@ -220,7 +227,7 @@ class Timeline:
             self._add(waited_for, committed, None if commit is None else commit.by)
         if commit is not None:
             self._add(APPLY, max(min(times.applied_at(shard, index) or now, now), self.ended))
-        self._current = REPLY
+        self.current = REPLY
         self._attributes = None
         self._span = None
 
@@ -234,7 +241,7 @@ class Timeline:
             return
         self._add(_wait_before(write), min(max(write.submitted, self.ended), now))
         self._add(WAL_WRITE, max(min(write.done or now, now), self.ended), write)
-        self._current = REPLY
+        self.current = REPLY
 
     def continue_from(self, shared: Timeline) -> None:
         """Begin with the completed stages of a timeline that the operation has shared with others so far."""
@@ -245,7 +252,8 @@ class Timeline:
 
     def finish(self) -> None:
         """End the last stage."""
-        self._add(self._current, self._clock(), self._attributes, self._span)
+        self._add(self.current, self._clock(), self._attributes, self._span)
+        self.current = ""
 
     def sums(self) -> dict[str, float]:
         """Return the total seconds spent in each stage."""

@@ -125,7 +125,7 @@ class PeerHandler(Subsystem):
         peer: str,
         send: OnRelayResponse,
         end: Callable[[KvnodeError | None], None],
-        is_congested: Callable[[], bool] | None = None,
+        is_congested: Callable[[int], bool] | None = None,
     ) -> RelayReceiver:
         """Begin to serve a relay stream. `RelaySession` describes the arguments."""
         return RelaySession(self._relayed, self._headers, self._driver.loop, peer, send, end, is_congested)

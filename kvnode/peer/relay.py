@@ -19,7 +19,7 @@ from functools import partial
 from typing import Final
 
 from kvnode import limits
-from kvnode.codec.messages import RelayCall, RelayRequest, RelayResponse, RelayResult
+from kvnode.codec.messages import RelayCall, RelayPart, RelayRequest, RelayResponse, RelayResult
 from kvnode.errors import KvnodeError
 from kvnode.grpc_status import from_operation_error
 from kvnode.memory_budget import MemoryBudget
@@ -28,6 +28,7 @@ from kvnode.peer.header import PeerHeaders, header_of
 from kvnode.peer.transport import PeerUnreachable, RelayStream, Transport
 from kvnode.runtime.deadlines import Deadlines, Expiring
 from kvnode.runtime.next_iteration import NextIteration
+from kvnode.runtime.response_memory import no_room
 from kvnode.runtime.tasks import deliver
 from kvnode.types import NodeName, Seconds, Shard
 
@@ -56,12 +57,29 @@ class PeerCall(Expiring):
         """The time since which another node has served that shard, or a negative number."""
         self.fetch: asyncio.Task[None] | None = None
         """The task that fetches a newer cluster map, while the response waits for it."""
+        self.has_room_for: Callable[[int], bool] | None = None
+        """Counts the size of a response that arrives in parts. If it returns False, the call fails."""
+        self._parts: list[bytes] = []
+        self._parts_bytes = 0
         self._callback: OnOutcome | None = callback
+
+    def add_part(self, part: RelayPart) -> bytes | None:
+        """Collect a part of the response, and return the response once it is complete."""
+        if part.offset != self._parts_bytes:  # An injected fault has dropped or repeated a message.
+            return None
+        if not part.offset and self.has_room_for is not None and not self.has_room_for(part.size_bytes):
+            self.finish(no_room())
+            return None
+        self._parts.append(part.data)
+        self._parts_bytes += len(part.data)
+        return b"".join(self._parts) if self._parts_bytes >= part.size_bytes else None
 
     def cancel(self) -> None:
         """Stop waiting, and ask the peer to stop too. The call may still take effect."""
         if self._callback is not None:
             self._callback = None
+            self.has_room_for = None
+            self._parts.clear()
             self.lane.forget(self)
             if self.fetch is not None:
                 self.fetch.cancel()
@@ -119,6 +137,7 @@ class Relay:
         span: SpanContext | None = None,
         hops: int = 0,
         is_nonblocking: bool = False,
+        flow: str = "",
     ) -> PeerCall:
         """Add a call to the next message for a peer.
 
@@ -131,6 +150,7 @@ class Relay:
             span: The parent of the peer's span.
             hops: The number of times that a `KV` request has been forwarded, including this time.
             is_nonblocking: Whether a `KV` request fails with `WouldBlock` instead of waiting.
+            flow: The flow of a `KV` request.
         """
         is_control = method in CONTROL_METHODS
         lane = self._lanes.get((to, is_control))
@@ -140,7 +160,7 @@ class Relay:
             lane = _Lane(self, to, is_control)
             self._lanes[to, is_control] = lane
             self._open[lane] = None
-        message = RelayCall(method=method, request=request, hops=hops, nonblocking=is_nonblocking)
+        message = RelayCall(method=method, request=request, hops=hops, nonblocking=is_nonblocking, flow=flow)
         if span is not None:
             message.traceparent = traceparent_of(span)
             message.tracestate = span.state
@@ -298,6 +318,10 @@ class _Lane:
         self._received_bytes = max(self._received_bytes, response.received_bytes)
         map_epoch = header_of(response).map_epoch
         has_newer_map = map_epoch > headers.map_epoch
+        part = response.part
+        if part is not None and part.id in self._sent:
+            if (whole := self._sent[part.id].add_part(part)) is not None:
+                response.results.append(RelayResult(id=part.id, response=whole))
         for result in response.results:
             call = self._sent.pop(result.id, None)
             if call is None:

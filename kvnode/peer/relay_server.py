@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from kvnode import limits
-from kvnode.codec.messages import RelayCall, RelayRequest, RelayResponse, RelayResult
-from kvnode.errors import InvalidRequest, KvnodeError, Overloaded, Unavailable
+from kvnode.codec.messages import RelayCall, RelayPart, RelayRequest, RelayResponse, RelayResult
+from kvnode.errors import ErrorKind, InvalidRequest, KvnodeError, Overloaded, Unavailable
 from kvnode.grpc_status import to_operation_error
 from kvnode.memory_budget import MEMORY_ADVICE
 from kvnode.observability.rpc import Headers, Trailers
@@ -29,8 +29,9 @@ class RelayedCall(Call):
         headers.is_nonblocking = message.nonblocking
         super().__init__(headers, session.peer, now + message.timeout_us / 1e6, message.hops)
         self.sender = session.sender
+        self.flow = message.flow or session.sender
         self._session = session
-        self._id = message.id
+        self.id = message.id
         self._access_epoch = access_epoch
         self.is_urgent = True
         """False if no client waits for the response, which may then wait for other results."""
@@ -51,24 +52,31 @@ class RelayedCall(Call):
 
     def send_response(self, response: bytes, trailers: Trailers) -> None:
         """Add the response to the stream's next message."""
-        # A message above the transport's limit would break the stream for all calls.
-        size_max = limits.forwarded_response_size_bytes_max()
-        if self.is_read and len(response) > size_max:
-            problem = f"the response has {len(response)} bytes, but at most {size_max} can be forwarded"
-            self.send_error(InvalidRequest("limit", f"{problem}; read fewer keys, or omit `text`"), trailers)
-            return
         if self.is_read and len(response) > limits.RESPONSE_SIZE_BYTES_FREE and self._session.is_congested:
             problem = f"too many responses to forwarded reads wait for {self.sender}"
-            self.send_error(Overloaded(f"{problem}; try again, or {MEMORY_ADVICE}"), trailers)
+            error = Overloaded(f"{problem}; try again, or {MEMORY_ADVICE}", kind=ErrorKind.RESPONSES)
+            self.send_error(error, trailers)
             return
-        result = RelayResult(id=self._id, response=response)
+        if len(response) > limits.RELAY_PART_SIZE_BYTES:
+            self._session.add_large(self, response)
+            return
+        result = RelayResult(id=self.id, response=response)
         if self.is_read:
             self._session.add_read(self, result)
         self._session.add_result(result, self.is_urgent)
 
     def send_error(self, error: KvnodeError, trailers: Trailers) -> None:
         """Add the error to the stream's next message."""
-        self._session.add_result(RelayResult(id=self._id, error=to_operation_error(error)), True)
+        self._session.add_result(RelayResult(id=self.id, error=to_operation_error(error)), True)
+
+
+class _LargeResponse:
+    """A response that is being sent in parts."""
+
+    def __init__(self, call: RelayedCall, response: bytes) -> None:
+        self.call = call
+        self.response = response
+        self.offset = 0
 
 
 Handler = Callable[[RelayedCall, bytes], None]
@@ -86,7 +94,7 @@ class RelaySession:
         peer: str,
         send: Callable[[RelayResponse], None],
         end: Callable[[KvnodeError | None], None],
-        is_congested: Callable[[], bool] | None = None,
+        is_congested: Callable[[int], bool] | None = None,
     ) -> None:
         """Create the session.
 
@@ -97,7 +105,7 @@ class RelaySession:
             peer: The caller's address in gRPC's format.
             send: Sends a message on the stream.
             end: Ends the stream with an error, or with OK.
-            is_congested: Returns True while the stream has no room for large results of reads.
+            is_congested: Returns True if the unread results, with this many more bytes, exceed their limit.
         """
         self.peer = peer
         self.sender: NodeName = ""
@@ -110,6 +118,8 @@ class RelaySession:
         self._calls: dict[int, RelayedCall] = {}
         self._results: list[RelayResult] = []
         self._reads: list[tuple[RelayedCall, RelayResult]] = []
+        self._large: dict[int, _LargeResponse] = {}
+        """The large responses by call id. They take turns."""
         self._results_size_bytes = 0
         self._received_bytes = 0
         self._reported_bytes = 0
@@ -126,7 +136,8 @@ class RelaySession:
     @property
     def is_congested(self) -> bool:
         """True if the peer has not read so many results that large reads must fail."""
-        return self._is_congested is not None and self._is_congested()
+        unsent_bytes = sum([len(each.response) for each in self._large.values()])
+        return self._is_congested is not None and self._is_congested(unsent_bytes)
 
     def is_member(self, name: NodeName) -> bool:
         """Return True if the node is in this node's cluster map."""
@@ -148,6 +159,7 @@ class RelaySession:
             return
         self.sender = header_of(request).from_node
         for number in request.cancelled:
+            self._large.pop(number, None)
             cancelled = self._calls.pop(number, None)
             if cancelled is not None:
                 cancelled.cancel()
@@ -190,13 +202,42 @@ class RelaySession:
             self._send_results()
         if is_urgent or self._is_draining:
             self._next_flush.schedule()
-        elif not self._has_timer:
+        else:
+            self._flush_later()
+
+    def add_large(self, call: RelayedCall, response: bytes) -> None:
+        """Send a call's response in parts, one with each of the next messages."""
+        self._large[call.id] = _LargeResponse(call, response)
+        self._next_flush.schedule()
+
+    def _next_part(self) -> RelayPart | None:
+        if not self._large or (self._is_congested is not None and self._is_congested(0)):
+            return None
+        large = self._large.pop(next(iter(self._large)))
+        call = large.call
+        try:
+            if call.is_read:
+                call.check_access_rules()
+        except Unavailable as error:
+            call.send_error(error, ())
+            return None
+        data = large.response[large.offset : large.offset + limits.RELAY_PART_SIZE_BYTES]
+        part = RelayPart(id=call.id, size_bytes=len(large.response), offset=large.offset, data=data)
+        large.offset += len(data)
+        if large.offset < len(large.response):
+            self._large[call.id] = large
+        else:
+            self._calls.pop(call.id, None)
+        return part
+
+    def _flush_later(self) -> None:
+        if not self._has_timer:
             self._has_timer = True
             self._loop.call_later(RESULT_DELAY_MAX, self._on_timer)
 
     def _on_timer(self) -> None:
         self._has_timer = False
-        if self._results:
+        if self._results or self._large:
             self._next_flush.schedule()
 
     def drain(self) -> None:
@@ -210,17 +251,23 @@ class RelaySession:
         self._next_flush.close()
         calls = list(self._calls.values())
         self._calls.clear()
+        self._large.clear()
         for call in calls:
             call.cancel()
 
     def _flush(self) -> None:
         if self.sender:
-            self._send_results()
+            part = self._next_part()
+            self._send_results(part)
+            if self._large and part is None:
+                self._flush_later()
+            elif self._large:
+                self._next_flush.schedule()
         if self._is_draining and not self._calls and not self._is_closed:
             self.close()
             self._end(None)
 
-    def _send_results(self) -> None:
+    def _send_results(self, part: RelayPart | None = None) -> None:
         for call, result in self._reads:
             try:
                 call.check_access_rules()
@@ -228,7 +275,7 @@ class RelaySession:
                 result.response = None
                 result.error = to_operation_error(error)
         self._reads.clear()
-        response = RelayResponse(results=self._results, received_bytes=self._received_bytes)
+        response = RelayResponse(results=self._results, received_bytes=self._received_bytes, part=part)
         self._results = []
         self._results_size_bytes = 0
         self._reported_bytes = self._received_bytes

@@ -252,5 +252,5 @@ class PeerEndpoint(Protocol):
         peer: str,
         send: OnRelayResponse,
         end: Callable[[KvnodeError | None], None],
-        is_congested: Callable[[], bool] | None = None,
+        is_congested: Callable[[int], bool] | None = None,
     ) -> RelayReceiver: ...

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable
 
 from kvnode import limits
@@ -11,41 +10,21 @@ from kvnode.observability.stages import FORWARD, REPLY
 from kvnode.peer.relay import NO_SHARD, OnOutcome, Outcome, PeerCall, Relay
 from kvnode.peer.transport import PeerUnreachable
 from kvnode.routing.shard_map import ShardMap
-from kvnode.runtime.deadlines import Deadlines, Expiring
 from kvnode.runtime.request_context import RequestContext
+from kvnode.scheduling.shared_limit import SharedLimit
 from kvnode.types import NodeName, Seconds, Shard
 
 
-class _Window:
-    """The forwarded requests to one peer: a limited number in flight, and a queue for the rest."""
-
-    def __init__(self) -> None:
-        self.in_flight = 0
-        self.queue: OrderedDict[ForwardedRequest, None] = OrderedDict()
-
-
-class ForwardedRequest(Expiring):
-    """A request that is queued for a peer, or waits for its response."""
+class ForwardedRequest:
+    """A request that waits for a peer's response."""
 
     def __init__(
-        self,
-        forwarder: Forwarder,
-        to: NodeName,
-        method: str,
-        request: bytes,
-        context: RequestContext,
-        callback: OnOutcome,
-        is_write: bool,
+        self, forwarder: Forwarder, to: NodeName, context: RequestContext, callback: OnOutcome, is_write: bool
     ) -> None:
-        super().__init__(context.deadline)
         self.to = to
-        self.method = method
-        self.request = request
         self.context = context
         self.is_write = is_write
-        self.shard: Shard = NO_SHARD
         self.is_parked = False
-        self.window: _Window | None = None
         self.call: PeerCall | None = None
         self._forwarder = forwarder
         self._callback: OnOutcome | None = callback
@@ -56,13 +35,9 @@ class ForwardedRequest(Expiring):
             self._callback = None
             self._forwarder.release(self)
 
-    def expire(self) -> None:
-        """Fail the request, which is still in the queue."""
-        self.finish(
-            DeadlineExpired(
-                f"the deadline expired in the queue of requests to forward to {self.to}; nothing was stored"
-            )
-        )
+    def has_room_for(self, size_bytes: int) -> bool:
+        """Count a response that arrives in parts. Return False if a read finds no room for it."""
+        return self.context.long_wait.grow_response(size_bytes) or self.is_write
 
     def finish(self, outcome: Outcome) -> None:
         """Pass the response or the error to the callback."""
@@ -90,16 +65,13 @@ class Forwarder:
         me: NodeName,
         shard_map: ShardMap,
         relay: Relay,
-        deadlines: Deadlines,
         time: Callable[[], Seconds],
     ) -> None:
         self.me = me
         self._map = shard_map
         self._relay = relay
-        self._deadlines = deadlines
         self._time = time
-        self._forwards = limits.SharedLimit("requests are forwarded", node=me)
-        self._windows: dict[NodeName, _Window] = {}
+        self._forwards = SharedLimit("requests are forwarded", node=me)
 
     @property
     def in_flight(self) -> int:
@@ -136,41 +108,28 @@ class Forwarder:
             )
         if self._time() >= context.deadline:
             raise DeadlineExpired("the deadline expired before the request was forwarded; nothing was stored")
-        forwarded = ForwardedRequest(self, to, method, request, context, callback, is_write)
-        forwarded.shard = shard
+        forwarded = ForwardedRequest(self, to, context, callback, is_write)
         if is_parked:
             context.long_wait.park()
             forwarded.is_parked = True
         elif not context.is_renewal:
-            self._forwards.acquire(context.user, limits.FORWARDS_IN_FLIGHT_MAX)
-            if not context.user or self._forwards.held_by(context.user) > limits.FORWARDS_UNQUEUED_PER_USER:
-                window = self._windows.get(to)
-                if window is None:
-                    window = self._windows[to] = _Window()
-                forwarded.window = window
-                if window.in_flight >= limits.FORWARDS_PER_PEER_MAX:
-                    window.queue[forwarded] = None
-                    self._deadlines.add(forwarded)
-                    return forwarded
-        self._send(forwarded)
-        return forwarded
-
-    def _send(self, forwarded: ForwardedRequest) -> None:
-        context = forwarded.context
-        if forwarded.window is not None:
-            forwarded.window.in_flight += 1
-        span = context.timeline.enter_with_span(FORWARD, {"kvnode.node": forwarded.to})
-        forwarded.call = self._relay.call(
-            forwarded.to,
-            forwarded.method,
-            forwarded.request,
+            self._forwards.acquire(context.flow, limits.FORWARDS_IN_FLIGHT_MAX)
+        span = context.timeline.enter_with_span(FORWARD, {"kvnode.node": to})
+        call = self._relay.call(
+            to,
+            method,
+            request,
             context.deadline,
             forwarded.finish,
             span or context.traced_by.parent_for_calls(),
             context.hops + 1,
             context.is_nonblocking,
+            context.flow,
         )
-        forwarded.call.shard = forwarded.shard
+        call.shard = shard
+        call.has_room_for = forwarded.has_room_for
+        forwarded.call = call
+        return forwarded
 
     def release(self, forwarded: ForwardedRequest) -> None:
         """Free what a request has held. `ForwardedRequest` calls this once, when it ends."""
@@ -178,29 +137,7 @@ class Forwarder:
         if forwarded.is_parked:
             context.long_wait.unpark()
         elif not context.is_renewal:
-            self._forwards.release(context.user)
-        call = forwarded.call
-        if call is not None:
-            call.cancel()
-            context.timeline.enter(REPLY)
-        window = forwarded.window
-        if window is None:
-            return
-        if call is None:
-            del window.queue[forwarded]
-            self._deadlines.remove(forwarded)
-        else:
-            window.in_flight -= 1
-            self._send_next(window)
-        if not window.in_flight and not window.queue:
-            del self._windows[forwarded.to]
-
-    def _send_next(self, window: _Window) -> None:
-        """Send the first queued request that has time left. The others fail with a definite error shortly."""
-        now = self._time()
-        for queued in window.queue:
-            if queued.deadline > now:
-                del window.queue[queued]
-                self._deadlines.remove(queued)
-                self._send(queued)
-                return
+            self._forwards.release(context.flow)
+        if forwarded.call is not None:
+            forwarded.call.cancel()
+        context.timeline.enter(REPLY)

@@ -58,7 +58,7 @@ from kvnode.runtime.prefetch import Prefetch, Prefetcher
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.tasks import Step, deliver
 from kvnode.runtime.waiters import resolve
-from kvnode.runtime.work_queue import WorkQueue
+from kvnode.scheduling.scheduler import Scheduler
 from kvnode.shard.apply_result import ApplyResult
 from kvnode.shard.client_sessions import answer_to_retry
 from kvnode.shard.replica import Replica
@@ -102,7 +102,7 @@ class Services:
         contention: ContentionQueue,
         local: LocalReplicas,
         router: Router,
-        work_queue: WorkQueue,
+        scheduler: Scheduler,
         prefetcher: Prefetcher,
         activity: Activity,
     ) -> None:
@@ -118,7 +118,7 @@ class Services:
         self.contention = contention
         self.local = local
         self.router = router
-        self.work_queue = work_queue
+        self.scheduler = scheduler
         self.prefetcher = prefetcher
         self.activity = activity
 
@@ -152,6 +152,7 @@ class Operation(Expiring, Generic[R]):
         """False if the owner handles a failed attempt."""
         self.retries: Retries | None = None
         """The failed attempts, if there are any."""
+        self._waits_for_seats = False
         self.has_large_token = False
         """True if building the response is expensive because of the request's session token."""
         self._has_prefetched = False
@@ -225,8 +226,7 @@ class Operation(Expiring, Generic[R]):
     ) -> None:
         """Accept an eventual write. The result is the `Write`, once it is durable on this node."""
         self._check_deadline()
-        timeline = self.context.timeline
-        self.services.proposer.accept_eventual(replica, key, change, acks, seen, self, timeline, ttl)
+        self.services.proposer.accept_eventual(replica, key, change, acks, seen, self, self.context, ttl)
         self._expect(replica, _EVENTUAL_WRITE)
 
     def get_read_index(self, replica: Replica, leader: NodeName) -> None:
@@ -267,31 +267,43 @@ class Operation(Expiring, Generic[R]):
         self.services.driver.hurry()  # A deferred entry may release the lock that this operation waits for.
         self._step = self.services.driver.loop.create_task(deliver(wait, partial(self.resume, then)))
 
-    def park_until_next_task(self) -> None:
-        """Count a forwarded read as parked until the task that is created next takes its first step.
-
-        All calls of a peer's message start before any of their tasks runs, and the peer does not limit the
-        reads that may wait. They would otherwise exceed the admission limit before they are parked.
-        """
-        if self.context.hops:
-            self.context.long_wait.park()
-            self.services.driver.loop.call_soon(self.context.long_wait.unpark)
-
     def defer(self, kind: str, then: Callable[[None], None] | None = None) -> None:
-        """Wait in the `WorkQueue` behind the user's requests of this kind. Then call `then` or `advance`."""
+        """Wait in the `Scheduler` behind the flow's requests of this kind. Then call `then` or `advance`."""
         if self.has_large_token:
             kind = "large token"  # Cheap requests of the same kind must not wait behind this one.
-        self.services.work_queue.defer(self.context.user, kind, partial(self._on_work_turn, then))
+        context = self.context
+        self._step = self.services.scheduler.defer(
+            context.flow, kind, partial(self._on_work_turn, then), context.timeline
+        )
+
+    def waits_for_seats(self, seats: int) -> bool:
+        """Return False if a write may enter the WAL now. Otherwise wait, and then call `advance`."""
+        services = self.services
+        if services.scheduler.take_seats(seats):
+            services.driver.hold_seats(seats)
+            return False
+        self._waits_for_seats = True
+        services.deadlines.add(self)
+        self._step = services.scheduler.wait_for_seats(
+            self.context.flow, self._on_seats, self.context.timeline
+        )
+        return True
+
+    def _on_seats(self) -> None:
+        self._stop_expecting()
+        self.resume(None, None)
 
     def defers_response(self, then: Callable[[T], None], result: T) -> bool:
         """Return False if the response may be built now. Otherwise call `then(result)` in a later turn.
 
         One commit may complete many writes. They have taken effect, so this wait ignores the deadline.
         """
-        work_queue = self.services.work_queue
-        if work_queue.has_room:
+        scheduler = self.services.scheduler
+        if scheduler.has_room:
             return False
-        work_queue.defer(self.context.user, "response", partial(self.resume, then, result))
+        scheduler.defer(
+            self.context.flow, "response", partial(self.resume, then, result), self.context.timeline
+        )
         return True
 
     def _on_work_turn(self, then: Callable[[None], None] | None) -> None:
@@ -455,7 +467,12 @@ class Operation(Expiring, Generic[R]):
     def expire(self) -> None:
         """Fail with an error that says what the operation was waiting for."""
         replica = self._replica
-        assert replica is not None
+        if replica is None:
+            me = self.services.forwarder.me
+            self.fail(
+                DeadlineExpired(f"the deadline expired while the disk of {me} was busy; nothing was stored")
+            )
+            return
         local = self.services.local
         is_read = self._awaited in (_READ_INDEX, _CONFIRMATION)
         self.fail(local.read_timeout_error(replica) if is_read else local.write_timeout_error(replica))
@@ -472,6 +489,9 @@ class Operation(Expiring, Generic[R]):
         self.services.deadlines.add(self)
 
     def _stop_expecting(self) -> None:
+        if self._waits_for_seats:
+            self._waits_for_seats = False
+            self.services.deadlines.remove(self)
         replica = self._replica
         if replica is not None:
             self._replica = None
@@ -496,9 +516,10 @@ class Operation(Expiring, Generic[R]):
             self.retries = Retries(until, self.is_repeatable)
         elif not error.definite and not self.retries.is_in_doubt:
             self.retries.until = until  # The request had found a leader, so this is a new outage.
-        # A repair or a flush also ends by itself.
-        ends_soon = self.is_patient and (
-            isinstance(error, CorruptRow) or error.metadata.get("kind") == ErrorKind.FLUSH
+        # A repair, a flush or a peer's backlog of responses also ends by itself.
+        kind = error.metadata.get("kind")
+        ends_soon = kind == ErrorKind.RESPONSES or (
+            self.is_patient and (isinstance(error, CorruptRow) or kind == ErrorKind.FLUSH)
         )
         delay = self.retries.on_failure(error, error.transient or ends_soon, now)
         if delay is not None:
@@ -514,7 +535,7 @@ class Operation(Expiring, Generic[R]):
         self._after_forward = None
         if self._replica is not None:
             self._replica.waiters.forget(self)
-            self._stop_expecting()
+        self._stop_expecting()
         step = self._step
         if step is not None:
             self._step = None

@@ -122,7 +122,6 @@ class AwaitOwnWrites(Operation[None]):
         if isinstance(plan, Serve):
             is_over = partial(self._is_wait_over, plan.replica)
             wait = partial(local.wait_for_writes, plan.replica, is_over, self.deadline, self.context)
-            self.park_until_next_task()
             self.wait(wait, partial(self._on_waited, plan.replica))
         elif isinstance(plan, Forward):
             self._ask(plan.to)

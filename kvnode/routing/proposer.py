@@ -6,6 +6,7 @@ A write is either rejected before it changes anything, or handed to its replica.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Final
 
@@ -18,11 +19,14 @@ from kvnode.errors import ChangeRefused, ErrorKind, InvalidRequest, NoSpace, Ove
 from kvnode.memory_budget import MemoryBudget
 from kvnode.observability.stages import WAL_QUEUE, Timeline
 from kvnode.protocol.eventual.pending import PendingWrites
+from kvnode.protocol.eventual.watermarks import EVERYTHING
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.waiter import Waiter
 from kvnode.routing import session
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
+from kvnode.runtime.request_context import RequestContext
+from kvnode.scheduling.shared_limit import SharedLimit, is_modest, with_reserve
 from kvnode.shard.apply_result import ApplyResult
 from kvnode.shard.budget import Budget, write_cost
 from kvnode.shard.evaluate import locks_of, new_leases, written_keys
@@ -71,6 +75,9 @@ class Proposer:
         self._space = space
         self._memory = memory
         self._is_rejected = is_rejected
+        self._pending = SharedLimit("eventual writes are pending", node=me)
+        self._accepted: dict[Shard, deque[tuple[int, str]]] = {}
+        """The sequence number and the flow of each write that `_pending` counts."""
         self.serving = True
         self.refusal = ""
         """The reason for rejecting all data requests, or an empty string. See `membership.split_restore`."""
@@ -158,9 +165,8 @@ class Proposer:
             return 1
         replica = self._replicas.get(shard)
         is_local = replica is not None and replica.is_leader
-        # A larger forwarded batch would wait for its turn a second time.
         return self.deletes_per_entry_max(
-            limits.BATCH_OPERATIONS_MAX if is_local else limits.SMALL_REQUEST_FIELDS_MAX
+            limits.BATCH_OPERATIONS_MAX if is_local else limits.SMALL_REQUEST_OPERATIONS_MAX
         )
 
     def propose(
@@ -232,7 +238,7 @@ class Proposer:
         acks: int,
         seen: SessionPosition | None,
         waiter: Waiter[Write],
-        timeline: Timeline,
+        context: RequestContext,
         ttl: Ttl = NO_TTL,
     ) -> None:
         """Accept an eventual write. `waiter` receives the write once it is durable on this node.
@@ -258,7 +264,7 @@ class Proposer:
             )
         now = self.driver.time()
         replica.pending_writes.coalesce(now)
-        self._check_backlog(replica.pending_writes, key)
+        self._check_backlog(replica.pending_writes, key, context.flow)
         if change is not None:
             size_bytes = len(key) + (len(change) if isinstance(change, bytes) else 0)
             self._check_space(replica, ADDS, size_bytes * copies + _link_bytes(len(key)))
@@ -267,21 +273,49 @@ class Proposer:
             self._check_space(replica, Growth.FREES if is_first else Growth.RESIDUE, len(key))
         # The session token is untrusted input, so clamp its timestamp to now + the maximum clock skew.
         above = min(seen.hlc, self._clock() + (rules.CLOCK_SKEW_MS_MAX << 16)) if seen else 0
+        timeline = context.timeline
         timeline.enter(WAL_QUEUE)
         preceding = session.preceding(seen, self._me)
         replica.accept(key, change, above, waiter, now, timeline.traceparent, ttl, preceding, acks > 1)
+        self._on_accepted(replica, context.flow)
         self.driver.wake(replica.shard)
 
-    def _check_backlog(self, pending: PendingWrites, key: bytes) -> None:
-        """Raise `Overloaded` if the key, its shard or this node has too many pending eventual writes."""
+    def _on_accepted(self, replica: Replica, flow: str) -> None:
+        """Attribute the replica's latest pending write to a flow."""
+        accepted = self._accepted.get(replica.shard)
+        if accepted is None:
+            accepted = self._accepted[replica.shard] = deque()
+        accepted.append((replica.pending_writes.numbered, flow))
+        self._pending.add(flow)
+        self._forget_sequenced(replica.shard)
+
+    def _forget_sequenced(self, shard: Shard) -> None:
+        """Stop counting the shard's writes that are in its log. Coalesced writes count until then."""
+        accepted = self._accepted[shard]
+        replica = self._replicas.get(shard)
+        sequenced = EVERYTHING if replica is None else replica.machine.eventual.sequenced[replica.me]
+        while accepted and (accepted[0][0] <= sequenced or len(accepted) > limits.PENDING_EVENTUAL_MAX):
+            self._pending.release(accepted.popleft()[1])
+
+    def _check_backlog(self, pending: PendingWrites, key: bytes, flow: str) -> None:
+        """Raise `Overloaded` if the key, its shard or this node has too many pending eventual writes.
+
+        Replication relies on these limits, so the reserve for other flows lies below them.
+        """
         if pending.count_at_key(key) >= limits.PENDING_EVENTUAL_PER_KEY_MAX:
             scope = "this key"
-        elif pending.is_full:
-            scope = "this shard"
-        elif self._is_backlog_full(pending):
-            scope = "all shards together"
         else:
-            return
+            scope = self._full_scope(pending, with_reserve(pending.size), with_reserve(pending.size_bytes))
+            if scope:
+                for shard in self._accepted:
+                    self._forget_sequenced(shard)
+                # The writes of other nodes count as one more flow.
+                held = self._pending.by_flow.get(flow, 0)
+                total = pending_totals(self._replicas.values())[0]
+                if is_modest(held, total, len(self._pending.by_flow) + (total > self._pending.total)):
+                    scope = self._full_scope(pending, pending.size, pending.size_bytes)
+            if not scope:
+                return
         raise Overloaded(
             f"shard {pending.shard}: on {self._me}, the eventual writes that are waiting to be committed "
             f"have reached the limit for {scope}; write more slowly, and check with kvctl status that every "
@@ -290,33 +324,41 @@ class Proposer:
             kind=ErrorKind.BACKLOG,
         )
 
-    def _is_backlog_full(self, pending: PendingWrites) -> bool:
-        """Return True if the node has reached a limit on pending writes, and the shard has its share of it.
+    def _full_scope(self, pending: PendingWrites, count: int, size_bytes: int) -> str:
+        """Return the limit that is reached if the shard has these pending writes, or an empty string.
 
-        The shares keep a shard without a majority from blocking the eventual writes of the other shards.
+        The node's limit applies only to a shard that has its share of it. That keeps a shard without a
+        majority from blocking the eventual writes of the other shards.
         """
+        if count >= pending.held_max:
+            return "this shard"
         replicas = len(self._replicas)
-        if not self._memory.is_pending_full(pending.size * replicas, pending.size_bytes * replicas):
-            return False
-        count, size_bytes = pending_totals(self._replicas.values())
-        return self._memory.is_pending_full(count, size_bytes)
+        if not self._memory.is_pending_full(count * replicas, size_bytes * replicas):
+            return ""
+        total, total_bytes = pending_totals(self._replicas.values())
+        is_full = self._memory.is_pending_full(
+            total - pending.size + count, total_bytes - pending.size_bytes + size_bytes
+        )
+        return "all shards together" if is_full else ""
 
     def _admit_lease(self, replica: Replica, owner: int) -> None:
-        """Raise `Overloaded` if the shard or the node has no room for another lease."""
+        """Raise `Overloaded` if the shard or the node has no room for another lease of this user."""
         # Any unapplied entry may grant one lease. `replica.proposals` omits the entries of earlier leaders.
-        in_flight = replica.raft.log.last_index - replica.applied + 1
-        leases = replica.machine.expiry.leases
-        total = len(leases.active) + in_flight
-        limit = limits.LEASES_PER_SHARD_MAX
-        if not limits.fits_reserve(leases.held_by(owner) + in_flight, total, limit):
-            limits.admit(total, limit, "leases are active or may be in flight", shard=replica.shard)
-        hosted = [each.machine.expiry.leases for each in self._replicas.values()]
-        total = sum([len(each.active) for each in hosted]) + in_flight
+        in_flight = replica.raft.log.last_index - replica.applied
+        if not _has_room_for_lease([replica], owner, in_flight, limits.LEASES_PER_SHARD_MAX):
+            what = "leases are active or may be in flight"
+            raise limits.reached(limits.LEASES_PER_SHARD_MAX, what, shard=replica.shard)
         limit = self._memory.leases_max
-        if total > limit and not limits.fits_reserve(
-            sum([each.held_by(owner) for each in hosted]), total, limit
-        ):
-            limits.admit(total, limit, "leases fit into node.memory_bytes", node=self._me)
+        if not _has_room_for_lease(list(self._replicas.values()), owner, in_flight, limit):
+            raise limits.reached(limit, "leases fit into node.memory_bytes", node=self._me)
+
+
+def _has_room_for_lease(replicas: list[Replica], owner: int, in_flight: int, limit: int) -> bool:
+    tables = [each.machine.expiry.leases for each in replicas]
+    total = sum([len(each.active) for each in tables]) + in_flight
+    held = sum([each.held_by(owner) for each in tables]) + in_flight
+    owners = max([1] + [each.owners for each in tables])
+    return total < limit or (total < with_reserve(limit) and is_modest(held, total, owners))
 
 
 def _check_cluster_version(operation: str, version: int) -> None:

@@ -143,7 +143,7 @@ class RangeRead(Operation[bytes]):
 
     def _count_step(self, _: object) -> None:
         """Count a bounded number of keys, and then let other callers run."""
-        if not self.services.work_queue.has_room:
+        if not self.services.scheduler.has_room:
             self.defer("RangeRead", self._count_step)
             return
         if self._uncounted:
@@ -173,7 +173,7 @@ class RangeRead(Operation[bytes]):
         The page is then read again. If transactions keep writing a shard's rows, that shard is read through
         its leader's lock queue.
         """
-        if not self.services.work_queue.has_room:
+        if not self.services.scheduler.has_room:
             self.defer("RangeRead", self._read_page)
             return
         request = self._request
@@ -235,7 +235,7 @@ class RangeRead(Operation[bytes]):
         for response in self._remote():
             served.extend(response.served)
         if is_large and served:
-            self.services.work_queue.charge(session.work_of(request.session))
+            self.services.scheduler.charge(session.work_of(request.session))
             served[-1].session = session.merge([request.session, served[-1].session])
         return served
 

@@ -56,10 +56,10 @@ class ShardRead(Operation[R]):
     def advance(self) -> None:
         """Carry out the planner's next step."""
         services = self.services
-        if not services.work_queue.has_room_for_locks:
+        if not services.scheduler.has_room_for_locks:
             self.defer(type(self).__name__)
             return
-        has_room = services.work_queue.has_room  # A read whose own checks use up the room must still proceed.
+        has_room = services.scheduler.has_room  # A read whose own checks use up the room must still proceed.
         plan = services.planner.plan_read(self.read, self.context.may_forward)
         if not isinstance(plan, (Serve, WaitForWriter)) and self._is_meant_to_be_local():
             self.context.check_may_block("a replica that is recent enough")
@@ -106,7 +106,6 @@ class ShardRead(Operation[R]):
         # The leader cannot forward the read, so it waits for all of the remaining time.
         share = SESSION_WAIT_SHARE if self.context.may_forward and not replica.is_leader else 1.0
         until = now + (self.deadline - now) * share
-        self.park_until_next_task()
         self.wait(partial(self.services.local.wait_for_session, replica, self.read.seen, until, self.context))
 
     def on_read_index(self, replica: Replica, index: Index) -> None:
@@ -165,7 +164,6 @@ class Get(ShardRead[bytes]):
             served = self.services.responses.served(replica, STRONG, request.session)
             self.finish(GetResponse(served=served).encode())
         elif contention.applies_to(request.key, turn):
-            self.park_until_next_task()
             self.wait(partial(contention.acquire, replica, request.key, turn, self.context), self._pass_queue)
         else:
             self._pass_queue(None)
@@ -184,7 +182,7 @@ class Get(ShardRead[bytes]):
         staged: Version | None = None
         if (
             self.read.consistency == STRONG
-            and services.work_queue.has_room
+            and services.scheduler.has_room
             and not services.prefetcher.is_cold
         ):
             staged = services.locks.claims.queue_of(plan.replica).committed_version(self._request.key)
@@ -250,7 +248,7 @@ class SharedGets(ShardRead[list[bytes]]):
                 break
             responses.append(response)
             size_bytes += len(response)
-            if size_bytes >= limits.BATCH_SHARED_GETS_SIZE_BYTES or not self.services.work_queue.has_room:
+            if size_bytes >= limits.BATCH_SHARED_GETS_SIZE_BYTES or not self.services.scheduler.has_room:
                 break
         self.finish(responses)
 

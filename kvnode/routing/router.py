@@ -27,6 +27,7 @@ from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.timeouts import wait_for_change
 from kvnode.runtime.waiters import resolve
+from kvnode.scheduling.shared_limit import SharedLimit
 from kvnode.shard.replica import Replica
 from kvnode.shard.superseded import parse_operation_id
 from kvnode.shard.waiters import ShardWaiters
@@ -62,7 +63,7 @@ class Router:
         self._forwarder = forwarder
         self._healthy = healthy
         self._loop = local.driver.loop
-        self._leader_waits = limits.SharedLimit("requests are waiting for a leader", node=me)
+        self._leader_waits = SharedLimit("requests are waiting for a leader", node=me)
 
     @property
     def forwards_in_flight(self) -> int:
@@ -103,7 +104,7 @@ class Router:
                     f"shard {shard} has no leader known to {self.me}{cause}; try again", shard=shard
                 )
             if not context.is_renewal:
-                self._leader_waits.acquire(context.user, limits.FORWARDS_IN_FLIGHT_MAX)
+                self._leader_waits.acquire(context.flow, limits.FORWARDS_IN_FLIGHT_MAX)
             context.timeline.enter(LEADER_WAIT)
             try:
                 await wait_for_change(
@@ -111,7 +112,7 @@ class Router:
                 )
             finally:
                 if not context.is_renewal:
-                    self._leader_waits.release(context.user)
+                    self._leader_waits.release(context.flow)
                 context.timeline.enter(ADMISSION)
         return known
 
@@ -182,7 +183,7 @@ class Router:
         if peer in ("", self.me) or not self.map.address(peer) or not self._healthy(peer):
             return known
         peer_context = RequestContext(
-            min(context.deadline, self._loop.time() + OPERATION_WAIT_MAX), context.hops
+            min(context.deadline, self._loop.time() + OPERATION_WAIT_MAX), context.hops, flow=context.flow
         )
         try:
             remote = await self._ask(peer, request, peer_context)

@@ -76,11 +76,13 @@ class SharedWrites(Operation[list[Outcome]]):
 
     def advance(self) -> None:
         """Propose the entry or forward the writes. Finish without outcomes if they would have to wait."""
-        if not self.services.work_queue.has_room:
+        if not self.services.scheduler.has_room:
             self.defer("StrongWrite")
             return
         plan = self.services.planner.plan_write(self._shard, self._locks_in)
         if isinstance(plan, Serve):
+            if self.waits_for_seats(self.context.seats):
+                return
             writes = [self._write_of(request) for request in self._requests]
             self.propose(plan.replica, Command(batch=BatchCommand(writes=writes)))
         elif isinstance(plan, Forward):

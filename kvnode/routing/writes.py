@@ -103,7 +103,7 @@ class StrongWrite(Operation[bytes]):
 
     def advance(self) -> None:
         """Propose the entry, forward the request, or wait."""
-        if not self.services.work_queue.has_room:  # Finding the locks and admitting the write may read rows.
+        if not self.services.scheduler.has_room:  # Finding the locks and admitting the write may read rows.
             self.defer("StrongWrite")
             return
         if self.services.prefetcher.is_cold and self.waits_for_disk(self._rows_at_leader()):
@@ -112,7 +112,8 @@ class StrongWrite(Operation[bytes]):
         if self.awaited and isinstance(plan, (Serve, WaitForLock)):
             self.run(self._wait_for_own(self.awaited), self._on_arrived)
         elif isinstance(plan, Serve):
-            self.propose(plan.replica, self.command())
+            if not self.waits_for_seats(self.context.seats):
+                self.propose(plan.replica, self.command())
         elif isinstance(plan, Forward):
             self.forward(
                 self._shard, plan.to, self._method, self._request.encode(), self.on_forwarded, is_write=True
@@ -144,7 +145,7 @@ class StrongWrite(Operation[bytes]):
         return {self._shard: rows_of(replica.machine, self.command())}
 
     def _on_turn(self, replica: Replica, _: object) -> None:
-        if not self.services.work_queue.has_room:  # One release may wake all the writes of a keyspace.
+        if not self.services.scheduler.has_room:  # One release may wake all the writes of a keyspace.
             self.defer("StrongWrite", partial(self._on_turn, replica))
             return
         # Do not plan again. A younger transaction may have claimed the keys since this write left the
@@ -395,7 +396,7 @@ class EventualWrite(Operation[bytes]):
 
     def advance(self) -> None:
         """Accept the write on the local replica, or forward it."""
-        if not self.services.work_queue.has_room:
+        if not self.services.scheduler.has_room:
             self.defer("EventualWrite")
             return
         request = self._request
@@ -422,6 +423,8 @@ class EventualWrite(Operation[bytes]):
         if replica.awaits_leader_until and not self._has_waited:
             self._has_waited = True
             self.wait(partial(self.services.local.wait_for_first_leader, replica, self.context))
+            return
+        if self.waits_for_seats(self.context.seats):
             return
         seen = session.seen_by(request.session, request.seen, shard, self.services.shard_map.generation)
         if isinstance(request, IncrementRequest):

@@ -92,6 +92,7 @@ class Driver:
         on_watched: Callable[[Shard], None],
         on_settled: Callable[[Shard, Sequence[Settled]], None],
         on_disk_stall_ended: Callable[[Seconds], None],
+        on_seats_free: Callable[[int, Seconds], None],
         on_synced: Callable[[Seconds, int], None],
     ) -> None:
         """Create a driver that is idle until a shard is woken.
@@ -108,6 +109,7 @@ class Driver:
             on_watched: Called when a watched shard may have applied an entry or accepted an eventual write.
             on_settled: Receives the eventual writes of a shard whose entries were just applied.
             on_disk_stall_ended: Receives the duration of a disk stall when it ends.
+            on_seats_free: `Scheduler.free_seats`, for the seats of `hold_seats` in each durable batch.
             on_synced: Receives the duration and the approximate size of each sync of the WAL.
         """
         self.replicas = replicas
@@ -120,6 +122,7 @@ class Driver:
         self._on_watched = on_watched
         self._on_settled = on_settled
         self._on_disk_stall_ended = on_disk_stall_ended
+        self._on_seats_free = on_seats_free
         self._on_synced = on_synced
         self.batches_written = 0
         self.time_writing: Seconds = 0.0
@@ -178,6 +181,11 @@ class Driver:
     def _on_deferred_timer(self) -> None:
         self._has_deferred_timer = False
         self.hurry()
+
+    def hold_seats(self, seats: int) -> None:
+        """Keep the scheduler's seats for a write until the next batch is durable."""
+        self._next.seats += seats
+        self._schedule()
 
     def pause_applying(self, is_paused: bool) -> None:
         """Stop or resume applying entries. Small entries can fill the memtables faster than a flush."""
@@ -471,6 +479,8 @@ class Driver:
             resolve(reply.token, reply.result)
         for token in batch.waiters:
             resolve(token, None)
+        if batch.seats:
+            self._on_seats_free(batch.seats, 0.0 if self.throttle.bytes_per_s else self._log.sync_s)
         if eventual:
             self._outbox().want_eventual(at_once=led_elsewhere)
         if self._idle_waiters and not self._has_work:

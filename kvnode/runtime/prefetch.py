@@ -23,7 +23,7 @@ from kvnode.codec.messages import Command
 from kvnode.errors import KvnodeError
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.waiters import resolve
-from kvnode.runtime.work_queue import WorkQueue
+from kvnode.scheduling.scheduler import Scheduler
 from kvnode.shard.budget import WorkMeter
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import RowSet
@@ -61,7 +61,7 @@ class Prefetcher:
         store: Store,
         tables: Mapping[Shard, Table],
         meter: WorkMeter,
-        work_queue: WorkQueue,
+        scheduler: Scheduler,
         load_pages: Callable[[list[Extent]], asyncio.Future[None]],
     ) -> None:
         self.is_cold = False
@@ -71,7 +71,7 @@ class Prefetcher:
         self._store = store
         self._tables = tables
         self._meter = meter
-        self._work_queue = work_queue
+        self._scheduler = scheduler
         self._load_pages = load_pages
         self._context = contextvars.copy_context()
         self._cold_until: Seconds = -math.inf
@@ -193,10 +193,10 @@ class Prefetcher:
         job.result()
         del self._busy[job]
         self._dispatch()
-        if self._work_queue.has_room:
+        if self._scheduler.has_room:
             prefetch.on_job_done()
         else:  # The next probe may be as much work as the read.
-            self._work_queue.defer("", "Prefetch", partial(self._on_turn, prefetch))
+            self._scheduler.defer("", "Prefetch", partial(self._on_turn, prefetch))
 
     def _on_turn(self, prefetch: Prefetch) -> None:
         if not self._is_stopped:

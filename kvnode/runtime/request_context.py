@@ -72,6 +72,7 @@ class RequestContext:
         user: str = "",
         is_renewal: bool = False,
         is_nonblocking: bool = False,
+        flow: str = "",
     ) -> None:
         self.deadline = deadline
         """The event loop time at which waits end.
@@ -90,6 +91,10 @@ class RequestContext:
         """The client's deadline minus the response margin, or 0. Work, but no wait, may last until then."""
         self.user = user
         """Empty for an anonymous caller, and for a request that another node has forwarded."""
+        self.flow = flow
+        """The user, or else the client's connection, on every node. It is empty for a node's own work."""
+        self.seats = 1
+        """The seats that the request takes in the scheduler if it writes."""
         self.is_renewal = is_renewal
         """True for a lease renewal, which has a limit per caller and no shared ones (invariant 21)."""
         self.is_nonblocking = is_nonblocking
@@ -117,12 +122,14 @@ class RequestContext:
             self.user,
             self.is_renewal,
             self.is_nonblocking,
+            self.flow,
         )
 
     def with_deadline(self, deadline: Seconds) -> RequestContext:
         """Return the context of a step of the request that has its own deadline."""
         context = self.with_timeline(self.timeline)
         context.traced_by = self.traced_by
+        context.seats = self.seats
         context.deadline = deadline
         return context
 

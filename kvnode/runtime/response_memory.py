@@ -19,6 +19,7 @@ from typing import Final, Protocol
 from kvnode import limits
 from kvnode.errors import Overloaded
 from kvnode.memory_budget import MemoryBudget
+from kvnode.observability.stages import ADMISSION, RESPONSE_WAIT
 from kvnode.runtime.next_iteration import NextIteration
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.timeouts import wait_for_event
@@ -218,11 +219,13 @@ class Claim:
         """Park the request until the claim covers this size. Raise `Overloaded` at its deadline."""
         has_room = asyncio.Event()
         self.release()
+        context.timeline.enter(RESPONSE_WAIT)
         with context.long_wait:
             self._memory.enqueue(self, _counted(size_bytes), has_room.set)
             await wait_for_event(has_room, context.deadline)
         if not has_room.is_set():
             raise no_room()
+        context.timeline.enter(ADMISSION)
 
     @property
     def is_excessive(self) -> bool:
@@ -322,9 +325,10 @@ class StreamClaim(Claim):
         self.keep_for(self._sender)  # The stream may hold room that it was granted but has not used.
 
 
-def no_room() -> Overloaded:
+def no_room(**metadata: object) -> Overloaded:
     """Return the error for a read whose response has found no room."""
     return Overloaded(
         "the node has no room for more responses that clients have not read yet; read the earlier responses "
-        "and try again"
+        "and try again",
+        **metadata,
     )

@@ -15,7 +15,7 @@ from kvnode.types import Index, Seconds, Shard
 class WalBatch:
     """The records of one WAL write, in order, and everything that waits for them."""
 
-    __slots__ = ("accepted", "answers", "positions", "records", "throttled_for", "waiters")
+    __slots__ = ("accepted", "answers", "positions", "records", "seats", "throttled_for", "waiters")
 
     def __init__(self) -> None:
         self.records: list[Record] = []
@@ -24,12 +24,13 @@ class WalBatch:
         self.accepted: list[Reply] = []
         self.waiters: list[Waiter[None]] = []
         """The waiters for individual records."""
+        self.seats = 0
         self.throttled_for: Seconds = 0.0
 
     @property
     def is_empty(self) -> bool:
         """True if the batch has nothing to write and nothing to deliver."""
-        return not (self.records or self.positions or self.answers or self.accepted)
+        return not (self.records or self.positions or self.answers or self.accepted or self.seats)
 
     def growth_bytes(self) -> int:
         """Estimate how much the records will add to the memtables."""
@@ -52,6 +53,7 @@ class WalBatch:
         self.answers.extend(later.answers)
         self.accepted.extend(later.accepted)
         self.waiters.extend(later.waiters)
+        self.seats += later.seats
 
     def ends(self) -> list[tuple[Shard, Index, int]]:
         """Return each shard with its last entry index and this node's last eventual sequence number.

@@ -87,6 +87,13 @@ class Leases:
     def _count(self, lease: int, change: int) -> None:
         owner = lease >> OWNER_SHIFT
         self._count_by_owner[owner] = self.held_by(owner) + change
+        if not self._count_by_owner[owner]:
+            del self._count_by_owner[owner]
+
+    @property
+    def owners(self) -> int:
+        """The number of users who have active leases."""
+        return len(self._count_by_owner)
 
     def held_by(self, owner: int) -> int:
         """Return the number of active leases of the user with the number `owner`."""

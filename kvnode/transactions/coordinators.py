@@ -277,6 +277,8 @@ class Coordinate(Operation[TxnResponse]):
         Waiting before anything is locked elsewhere serializes transactions that conflict on the anchor. One
         whose comparison can no longer succeed then fails without a prepare on any shard.
         """
+        if self.waits_for_seats(self.context.seats):
+            return
         replica: Replica = self.services.local.replica(self._parts.anchor)
         self._start = max(self._start, self._owner.start_above, replica.machine.transactions.horizon + 1)
         txn = Txn(self._start, self._owner.rng.getrandbits(128).to_bytes(16, "little"))
@@ -286,7 +288,7 @@ class Coordinate(Operation[TxnResponse]):
     def _claim_anchor(self, replica: Replica, txn: Txn, _: object) -> None:
         locks = self.services.locks
         wanted = replica.machine.locks_for(self._parts.parts[self._parts.anchor])
-        has_room = self.services.work_queue.has_room_for_locks  # The check of the locks may use it up.
+        has_room = self.services.scheduler.has_room_for_locks  # The check of the locks may use it up.
         if locks.claims.try_claim(replica, wanted, txn):
             self._prepare(replica, txn, None)
             return
@@ -303,7 +305,7 @@ class Coordinate(Operation[TxnResponse]):
         if self._owner.is_stopped:
             raise Unavailable("the node is stopping; use another node")
         part = self._parts.parts[self._parts.anchor]
-        may_skip_votes = not request.otherwise and self.services.work_queue.has_room
+        may_skip_votes = not request.otherwise and self.services.scheduler.has_room
         if may_skip_votes and (key := self._key_being_replaced(replica, part)) is not None:
             # Waiting for that entry is cheaper than votes that find a failed comparison.
             until_applied = partial(

@@ -214,7 +214,7 @@ class _Step(_ShardRequest):
 
     def _begin(self, _: object) -> None:
         request = self._request
-        if isinstance(request, TransactionStatusRequest) and not self.services.work_queue.has_room:
+        if isinstance(request, TransactionStatusRequest) and not self.services.scheduler.has_room:
             self.defer("TransactionStatus", self._begin)  # The response repeats the reads of the vote.
             return
         replica = self.leader_replica(request.anchor if isinstance(request, DecideRequest) else request.shard)
@@ -246,7 +246,7 @@ class _Step(_ShardRequest):
         self.on_result(replica, None)
 
     def _propose(self, replica: Replica, command: Command, _: object) -> None:
-        if command.prepare is not None and not self.services.work_queue.has_room:
+        if command.prepare is not None and not self.services.scheduler.has_room:
             self.defer("Prepare", partial(self._propose, replica, command))
             return
         if command.prepare is not None:

@@ -127,7 +127,7 @@ class Transaction(Operation[bytes]):
             self._is_lock_free = False
             self.advance()
         elif not (self.has_large_token and self.defers_response(self._on_response, response)):
-            self.services.work_queue.charge(session.work_of(self._request.session))
+            self.services.scheduler.charge(session.work_of(self._request.session))
             self.finish(
                 response if isinstance(response, bytes) else _complete(self._request, response).encode()
             )

@@ -35,7 +35,8 @@ from kvnode.runtime.prefetch import Prefetcher
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.response_memory import ResponseMemory, Sender
 from kvnode.runtime.tasks import BackgroundTasks
-from kvnode.runtime.work_queue import WorkQueue
+from kvnode.scheduling.scheduler import Scheduler
+from kvnode.scheduling.shared_limit import SharedLimit
 from kvnode.shard.event_buffer import last_complete_index
 from kvnode.shard.replica import Replica
 from kvnode.types import Index, NodeName, Seconds, Shard
@@ -78,7 +79,7 @@ class WatchManager(Subsystem):
     rng: random.Random
     on_traced: Callable[[Shard, str, float, int], None]
     prefetcher: Prefetcher
-    work_queue: WorkQueue
+    scheduler: Scheduler
     memory: MemoryBudget
 
     def __post_init__(self) -> None:
@@ -87,8 +88,6 @@ class WatchManager(Subsystem):
         self.streams: dict[StreamOutput[Any], None] = {}
         self.responses = ResponseMemory(self.loop, self.memory, for_watches=True)
         """The responses that the streams' clients have not read yet."""
-        self.count = 0
-        """The number of open subscriptions."""
         self.events_sent = 0
         """The total number of events and rows sent."""
         self.resyncs = 0
@@ -98,8 +97,9 @@ class WatchManager(Subsystem):
         """The microseconds from applying an event to sending it, without delays that the client caused."""
         self._watcher_groups: dict[Shard, WatcherGroup] = {}
         self._ready: OrderedDict[StreamOutput[Any], None] = OrderedDict()
-        self._requests_size_bytes = 0
-        self._count_by_user = Counter[str]()
+        what = "watches fit into node.memory_bytes, counting each once per shard"
+        self._counts = SharedLimit(what, node=self.me)
+        self._request_sizes = SharedLimit("bytes of watch requests fit into node.memory_bytes", node=self.me)
         self._is_scheduled = False
         self._context = contextvars.copy_context()
         self._tasks = BackgroundTasks(self.loop, self.driver.fatal)
@@ -132,7 +132,7 @@ class WatchManager(Subsystem):
 
     # ---- subscriptions -------------------------------------------------------------------------------------
 
-    def admit(self, request: kv_pb2.WatchRequest, user: str) -> Sequence[Shard]:
+    def admit(self, request: kv_pb2.WatchRequest, flow: str) -> Sequence[Shard]:
         """Check a new watch against the limits and return its shards. Raise `Overloaded` or `Unavailable`."""
         self.proposer.check_serving()
         if request.HasField("shard"):
@@ -141,15 +141,15 @@ class WatchManager(Subsystem):
             shards = [self.shard_map.shard_of(request.key)]
         else:
             shards = shards_of_prefix(request.prefix, self.shard_map.shards)
-        self.check_limits(len(shards), request.ByteSize(), user, is_resumed=bool(request.resume))
+        self.check_limits(len(shards), request.ByteSize(), flow, is_resumed=bool(request.resume))
         return shards
 
-    async def wait_to_parse(self, request: kv_pb2.WatchRequest, user: str) -> None:
+    async def wait_to_parse(self, request: kv_pb2.WatchRequest, flow: str) -> None:
         """Wait for a turn in the work queue if the request has large tokens."""
         if work := session.work_of(request.session) + session.work_of(request.resume):
-            await self.work_queue.reserve(user, "session token", work)
+            await self.scheduler.reserve(flow, "session token", work)
 
-    def check_limits(self, count: int, size_bytes: int, user: str, *, is_resumed: bool) -> None:
+    def check_limits(self, count: int, size_bytes: int, flow: str, *, is_resumed: bool) -> None:
         """Raise `Overloaded` unless `count` more shard watches with requests of this size fit.
 
         The refusal of a new watch reaches its application, but that of a resumed one only makes it stale.
@@ -160,28 +160,27 @@ class WatchManager(Subsystem):
         if is_resumed:
             count_max = self.memory.with_resumed_watches(count_max)
             size_max = self.memory.with_resumed_watches(size_max)
-        if user and self._count_by_user[user] < limits.WATCHES_RESERVED_PER_USER:
-            count_max += count_max // 10
-            size_max += size_max // 10
-        what = "watches fit into node.memory_bytes, counting each once per shard"
-        limits.admit(self.count + count, count_max, what, node=self.me)
-        size = self._requests_size_bytes + size_bytes
-        limits.admit(size, size_max, "bytes of watch requests fit into node.memory_bytes", node=self.me)
+        self._counts.check(flow, count_max, count)
+        self._request_sizes.check(flow, size_max, size_bytes)
 
-    def count_watches(self, count: int, size_bytes: int, user: str) -> None:
+    @property
+    def count(self) -> int:
+        """The number of watches, counting each once per shard."""
+        return self._counts.total
+
+    def count_watches(self, count: int, size_bytes: int, flow: str) -> None:
         """Count shard watches against the limits. Negative numbers release them."""
-        self.count += count
-        self._count_by_user[user] += count
-        self._requests_size_bytes += size_bytes
+        self._counts.add(flow, count)
+        self._request_sizes.add(flow, size_bytes)
 
     def open(self, subscription: Subscription) -> None:
         """Open the subscription's reader in the background. If that fails, its watch ends with the error."""
-        self.count_watches(1, subscription.size_bytes, subscription.stream.user)
+        self.count_watches(1, subscription.size_bytes, subscription.stream.flow)
         subscription.opening = self._tasks.start(self._open(subscription), "open a watch")
 
     def close(self, subscription: Subscription) -> None:
         """Close the subscription's reader, and release its share of the limits."""
-        self.count_watches(-1, -subscription.size_bytes, subscription.stream.user)
+        self.count_watches(-1, -subscription.size_bytes, subscription.stream.flow)
         if subscription.opening is not None:
             subscription.opening.cancel()
         if subscription.reader is not None:
@@ -208,7 +207,7 @@ class WatchManager(Subsystem):
         request = subscription.request
         try:
             # These waits concern only one client, so they do not occupy a slot.
-            await self.wait_to_parse(request, subscription.stream.user)
+            await self.wait_to_parse(request, subscription.stream.flow)
             await self.opener.wait_for_own_writes(
                 request, subscription.shard, self.loop.time() + OPEN_TIMEOUT
             )
@@ -231,8 +230,9 @@ class WatchManager(Subsystem):
                 raise no_replica_error(self.me, subscription.shard)
             return WatchProxy(self._feeds, request, subscription.shard, subscription.wake)
         timeline = self.recorder.begin("watch", request.consistency, None)
+        stream = subscription.stream
         context = RequestContext(
-            self.loop.time() + OPEN_TIMEOUT, timeline=timeline, user=subscription.stream.user
+            self.loop.time() + OPEN_TIMEOUT, timeline=timeline, user=stream.user, flow=stream.flow
         )
         try:
             watcher = await self.opener.open(group, request, subscription.wake, context)

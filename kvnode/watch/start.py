@@ -96,7 +96,7 @@ class WatcherOpener:
             self.services.local.replicas,
             self.services.shard_map,
             wake,
-            context.user,
+            context.flow,
         )
         try:
             if is_foreign or (token is None and request.snapshot):

@@ -62,6 +62,7 @@ class Stream:
         )
         self._manager = manager
         self.user = user
+        self.flow = user or connection
         self.running: dict[int, dict[Shard, Subscription]] = {}
         """The subscriptions, by watch id and shard."""
         self._progress_timers: dict[int, tuple[asyncio.TimerHandle, dict[Subscription, None]]] = {}
@@ -72,7 +73,7 @@ class Stream:
 
     def begin(self, request: kv_pb2.WatchRequest) -> None:
         """Start a validated watch whose id is unused. Raise `Overloaded` or `Unavailable`."""
-        shards = self._manager.admit(request, self.user)
+        shards = self._manager.admit(request, self.flow)
         data = request.SerializeToString()
         # Parse a fresh copy, because a message retains the memory of fields that were overwritten.
         request = kv_pb2.WatchRequest.FromString(data)

@@ -107,7 +107,7 @@ class Watcher:
         replicas: dict[Shard, Replica],
         shard_map: ShardMap,
         wake: Callable[[], None],
-        user: str,
+        flow: str,
     ) -> None:
         """Join the watcher group, which may raise `Overloaded`. `wake` is called when there is work."""
         self._watchers = watchers
@@ -119,7 +119,7 @@ class Watcher:
         self._may_resync = request.resync
         self._consistency = request.consistency
         self.staleness_max = staleness_max(request)
-        self._group = watchers.join(self, watch_filter, user)
+        self._group = watchers.join(self, watch_filter, flow)
         self._scan: Scan | None = None
         self._scans = 0
         self._opening: kv_pb2.WatchResponse | None = kv_pb2.WatchResponse(state=MARK)

@@ -18,6 +18,7 @@ from kvnode.errors import KvnodeError, Overloaded
 from kvnode.memory_budget import MemoryBudget
 from kvnode.protocol.two_phase_commit.locks import Interval
 from kvnode.runtime.prefetch import Prefetch, Prefetcher
+from kvnode.scheduling.shared_limit import SharedLimit
 from kvnode.shard.event_buffer import Position, last_complete_index, position_after
 from kvnode.shard.replica import Replica
 from kvnode.types import Hlc, Index, Origin, Seconds, Span
@@ -58,15 +59,15 @@ class Member(Protocol):
 class FilterGroup:
     """The watchers that share a filter."""
 
-    __slots__ = ("filter", "first_vote", "last", "members", "synced", "user")
+    __slots__ = ("filter", "first_vote", "flow", "last", "members", "synced")
 
-    def __init__(self, watch_filter: Filter, last: Position, user: str) -> None:
+    def __init__(self, watch_filter: Filter, last: Position, flow: str) -> None:
         self.filter = watch_filter
         self.last = last
         self.first_vote: tuple[Index, Index] = (0, 0)
         """An applied index, and the result of `WatcherGroup.first_vote` at that index."""
-        self.user = user
-        """The user whose watch created the group, and against whose limit it counts."""
+        self.flow = flow
+        """The flow whose watch created the group, and against whose limit it counts."""
         self.members: dict[Member, None] = {}
         self.synced: dict[Member, None] = {}
 
@@ -110,7 +111,7 @@ class WatcherGroup:
         belongs to an unfinished deletion.
         """
         self._parts: dict[Member, tuple[str, int]] = {}
-        """The user and the held bytes of each watcher that is within a large revision, oldest first."""
+        """The flow and the held bytes of each watcher that is within a large revision, oldest first."""
         self._parts_size_bytes = 0
         self._releases = replica.machine.transactions.releases
         self._keyspaces: dict[tuple[str, Hlc], tuple[int, int]] = {}
@@ -119,12 +120,12 @@ class WatcherGroup:
         """The last time at which the replica was known to be up to date with its leader."""
         self._groups: dict[bytes, dict[Filter, FilterGroup]] = {}
         """The filter groups, by the common prefix of their key range."""
-        self._group_counts: dict[bytes, limits.SharedLimit] = {}
+        self._group_counts: dict[bytes, SharedLimit] = {}
         self._prefix_lengths = Counter[int]()
         self._tentative = 0
         self._pending_seen: dict[Origin, int] = {}
 
-    def join(self, watcher: Member, watch_filter: Filter, user: str) -> FilterGroup:
+    def join(self, watcher: Member, watch_filter: Filter, flow: str) -> FilterGroup:
         """Add a watcher and return its group. Raise `Overloaded` if too many filters share its prefix."""
         self.advance()
         prefix = watch_filter.common_prefix
@@ -132,9 +133,9 @@ class WatcherGroup:
         if watch_filter not in same_prefix:
             if not same_prefix:
                 what = "distinct watch filters share this key prefix"
-                self._group_counts[prefix] = limits.SharedLimit(what, shard=self.replica.shard)
-            self._group_counts[prefix].acquire(user, limits.WATCH_FILTERS_PER_PREFIX_MAX)
-            same_prefix[watch_filter] = FilterGroup(watch_filter, position_after(self.applied), user)
+                self._group_counts[prefix] = SharedLimit(what, shard=self.replica.shard)
+            self._group_counts[prefix].acquire(flow, limits.WATCH_FILTERS_PER_PREFIX_MAX)
+            same_prefix[watch_filter] = FilterGroup(watch_filter, position_after(self.applied), flow)
             self._prefix_lengths[len(prefix)] += 1
             self._tentative += watch_filter.tentative
         group = same_prefix[watch_filter]
@@ -155,23 +156,23 @@ class WatcherGroup:
         """Return True while the rows of `waits_for_disk` are being loaded."""
         return watcher in self._prefetches and self._prefetches[watcher].is_running
 
-    def hold_parts(self, watcher: Member, user: str, size_bytes: int) -> None:
+    def hold_parts(self, watcher: Member, flow: str, size_bytes: int) -> None:
         """Record the size of the events that a watcher of etcd's API holds until it has read a revision.
 
-        Above the limit, the newest watchers of the user who holds the most are ended. The oldest ones
-        therefore finish, and one user's stalled streams do not end the watches of another.
+        Above the limit, the newest watchers of the flow that holds the most are ended. The oldest ones
+        therefore finish, and one flow's stalled streams do not end the watches of another.
         """
-        self._parts_size_bytes += size_bytes - self._parts.get(watcher, (user, 0))[1]
-        self._parts[watcher] = (user, size_bytes)
+        self._parts_size_bytes += size_bytes - self._parts.get(watcher, (flow, 0))[1]
+        self._parts[watcher] = (flow, size_bytes)
         size_max = self.memory.keyspace_response_bytes
         if self._parts_size_bytes <= size_max:
             return
-        by_user: dict[str, int] = {}
+        by_flow: dict[str, int] = {}
         for owner, held_bytes in self._parts.values():
-            by_user[owner] = by_user.get(owner, 0) + held_bytes
-        most = max(by_user.values())
+            by_flow[owner] = by_flow.get(owner, 0) + held_bytes
+        most = max(by_flow.values())
         for holder, (owner, held_bytes) in list(self._parts.items())[::-1]:
-            if self._parts_size_bytes > size_max and held_bytes and by_user[owner] == most:
+            if self._parts_size_bytes > size_max and held_bytes and by_flow[owner] == most:
                 holder.end(Overloaded(f"the watches of a large revision exceed {size_max} bytes; try again"))
 
     def release_parts(self, watcher: Member) -> None:
@@ -194,7 +195,7 @@ class WatcherGroup:
         if not group.members:
             prefix = group.filter.common_prefix
             del self._groups[prefix][group.filter]
-            self._group_counts[prefix].release(group.user)
+            self._group_counts[prefix].release(group.flow)
             if not self._groups[prefix]:
                 del self._groups[prefix]
                 del self._group_counts[prefix]

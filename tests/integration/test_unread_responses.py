@@ -1,4 +1,4 @@
-"""Tests that every transport counts the responses that its clients do not read (invariants 15 and 21)."""
+"""Tests that every transport counts the responses that its clients do not read (invariants 15 and 40)."""
 
 from __future__ import annotations
 

@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 from kvclient._async import subscription
 from kvnode import limits, rules
-from kvnode.api import kv_service
 from kvnode.etcd import encoding, validation
 from kvnode.etcd import watch as etcd_watch
 from kvnode.etcd import watcher as etcd_watcher
@@ -63,9 +62,9 @@ SMALL: Bounds = (
     Bound("EXAMINED_PER_BATCH_MAX", (1, 8), watcher, stream=SHARED),
     Bound("EXAMINED_PER_BATCH_MAX", (2, 8), scan, stream=SHARED),
     Bound("EXPIRE_MAX", (2, 4), rules, stream=SHARED),
-    Bound("FORWARDS_PER_PEER_MAX", (1, 4), stream=SHARED),
+    Bound("WRITE_SEATS", (1, 4), stream=SHARED),
     Bound("RELAY_MESSAGE_SIZE_BYTES", (1, 512), stream=SHARED),
-    Bound("STARTS_PER_ITERATION", (1, 2), kv_service, stream=SHARED),
+    Bound("TURN_WORK", (60, 120), stream=SHARED),
     Bound("TRANSACTION_RESULTS_SIZE_BYTES_MAX", (8 * KIB,), rules, stream="results"),
     Bound("TRANSACTION_RESPONSE_SIZE_BYTES_MAX", (14 * KIB,), stream="results"),
     Bound("KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX", (8 * KIB,), rules, stream="results"),
@@ -77,7 +76,7 @@ SMALL: Bounds = (
     Bound("RESERVATIONS_PER_KEY_MAX", (1, 2)),
     Bound("PARKED_MAX", (2, 8)),
     Bound("PARKED_SIZE_BYTES_MAX", (1, 16 * KIB)),
-    Bound("FORWARDS_UNQUEUED_PER_USER", (0, 1)),
+    Bound("RELAY_PART_SIZE_BYTES", (64, KIB)),
     Bound("RELAY_BACKLOG_SIZE_BYTES_MAX", (KIB, 16 * KIB)),
     Bound("PENDING_EVENTUAL_MAX", (16, 64)),
     Bound("PENDING_EVENTUAL_SIZE_BYTES_MAX", (16 * KIB, 256 * KIB)),
@@ -109,7 +108,6 @@ SMALL: Bounds = (
     Bound("EARLY_COMMITS_PER_SHARD_MAX", (0, 12)),
     Bound("EARLY_COMMIT_RESPONSE_SIZE_BYTES_MAX", (0, 256)),
     Bound("WATCH_REQUESTS_SIZE_BYTES_MAX", (8 * KIB,)),
-    Bound("WATCHES_RESERVED_PER_USER", (1, 4)),
     Bound("WATCH_FILTERS_PER_PREFIX_MAX", (6,)),
     Bound("RENEWALS_PER_CALLER_MAX", (500, 1_000)),
     Bound("LEASES_PAGE_MAX", (1, 3)),
@@ -205,9 +203,10 @@ EXEMPT: dict[str, tuple[str, ...]] = {
         "RANGE_RESPONSE_SIZE_BYTES_MAX",
         "BATCH_RESPONSE_SIZE_BYTES_MAX",
         "BATCH_RANGES_MAX",
+        "REQUESTS_SIZE_BYTES_MAX",
         "BATCH_SHARED_GETS_SIZE_BYTES",
         "BATCH_SHARED_WRITES_SIZE_BYTES",
-        "SMALL_REQUEST_FIELDS_MAX",
+        "SMALL_REQUEST_OPERATIONS_MAX",
         "BATCH_FORWARDED_GETS_MAX",
         "REQUEST_WAIT_S_MAX",
         "PARKED_SIZE_BYTES_FREE",

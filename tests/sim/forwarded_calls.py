@@ -10,6 +10,8 @@ from kvnode.errors import KvnodeError
 from kvnode.peer.transport import OnRelayResponse, RelayReceiver
 from tests.support.messages import method_name, parse_kv_request, parse_kv_response
 
+from .relay_streams import ended_by
+
 if TYPE_CHECKING:
     from .machine import SimNode
 
@@ -40,6 +42,7 @@ class CheckedReceiver:
         self._life = sim.life
         self._send = send
         self._calls: dict[int, _Forwarded] = {}
+        self._parts: dict[int, bytes] = {}
         self._receiver = open_relay(self._check_and_send, end)
 
     def on_request(self, request: RelayRequest) -> None:
@@ -67,14 +70,18 @@ class CheckedReceiver:
         self._receiver.close()
 
     def _check_and_send(self, response: RelayResponse) -> None:
-        for result in response.results:
+        if response.part is not None:
+            self._parts[response.part.id] = self._parts.get(response.part.id, b"") + response.part.data
+        for result in ended_by(response):
+            data = result.response or self._parts.get(result.id, b"")
             call = self._end_call(result.id)
             if call is not None and result.error is None:
-                call.check(parse_kv_response(method_name(call.request), result.response or b""))
+                call.check(parse_kv_response(method_name(call.request), data))
         self._send(response)
 
     def _end_call(self, number: int) -> _Forwarded | None:
         sim = self._sim
+        self._parts.pop(number, None)
         call = self._calls.pop(number, None)
         if call is None or sim.life != self._life or not sim.up:
             return None

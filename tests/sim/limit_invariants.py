@@ -15,6 +15,7 @@ from kvnode import limits, rules
 from kvnode.leases.lessor import RenewalBatch
 from kvnode.routing.operation import Operation
 from kvnode.runtime.shard_gc import StepWaiter
+from kvnode.scheduling.shared_limit import with_reserve
 from kvnode.transactions import pushes
 from kvnode.types import NodeName, Seconds, Shard
 
@@ -35,11 +36,6 @@ Queue = tuple[str, int, int]
 """A queue's name, its size and its limit."""
 
 
-def with_reserves(limit: int) -> int:
-    """Return the most that a `SharedLimit` may count. A limit below 16 has no reserves."""
-    return 2 * limit if limit >= 16 else limit
-
-
 def replica_queues(node: Node, replica: Replica) -> list[Queue]:
     """Return the request queues of one replica."""
     # Internal proposals are not requests: they have no waiter, or they are the single lease renewal entry.
@@ -53,7 +49,7 @@ def replica_queues(node: Node, replica: Replica) -> list[Queue]:
         (
             "lock waiters",
             node.serving.local.locks.waiting(replica.shard),
-            with_reserves(limits.LOCK_WAITERS_PER_SHARD_MAX),
+            with_reserve(limits.LOCK_WAITERS_PER_SHARD_MAX),
         ),
     ]
 
@@ -88,7 +84,7 @@ class NodeQueues:
 
     def read(self) -> list[Queue]:
         """Return the current sizes and limits."""
-        forwards_max = with_reserves(limits.FORWARDS_IN_FLIGHT_MAX)
+        forwards_max = with_reserve(limits.FORWARDS_IN_FLIGHT_MAX)
         queues = [
             ("forwards", self._router.forwards_in_flight, forwards_max),
             ("requests waiting for a leader", self._router.leader_waits, forwards_max),
@@ -152,20 +148,19 @@ def request_state(node: Node) -> dict[str, int]:
         "items with a deadline": len(services.deadlines),
         "unsent relayed calls": sum(len(lane._unsent) for lane in lanes),
         "relayed calls without a result": sum(len(lane._sent) for lane in lanes),
-        "windows of the forwarder": len(services.forwarder._windows),
         "shared calls of ReadIndex": len(services.read_indexes._latest),
-        "queued requests": len(node.kv._queue),
+        "queued requests": services.scheduler.turns.length,
+        "writes that wait for seats": services.scheduler.writes.length,
+        "seats": services.scheduler.seats,
         "prepares that have or await room": sum(
             queue.prepares.granted + len(queue.prepares.waiting) for queue in services.locks.queues.values()
         ),
-        "running large batches": len(node.kv.large_requests._batches),
-        "reserves of large batches": len(node.kv.large_requests._reserves),
         "admitted requests": admission.in_flight,
-        "parked requests": admission.parked,
-        "parked operations": admission._waiting,
+        "flows with requests": len(admission.direct.by_flow) + len(admission.forwarded.by_flow),
+        "bytes of large requests": admission.large_bytes.total,
+        "parked operations": admission.parked.total,
         "bytes of parked requests": admission.parked_bytes.total,
-        "users with requests": len(admission._by_user) + len(admission._waiting_by_user),
-        "callers with renewals": len(admission._renewals_by_caller),
+        "flows with renewals": len(admission.renewals.by_flow),
         "requests of coordinators": len(two_phase.coordinators.requests),
         "decisions being committed": len(decisions._committing),
         "decisions to forget": len(decisions._forgettable),

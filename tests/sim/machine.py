@@ -13,7 +13,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvapi.v1 import kv_pb2, members_pb2
-from kvnode.api import large_requests
 from kvnode.api.auth.interceptor import AuthInterceptor
 from kvnode.api.peer_service import PeerService
 from kvnode.environment import Environment
@@ -62,9 +61,6 @@ STOP_S_MAX = 4.4
 """The time limit for the whole shutdown, as in `kvnode.process.daemon`."""
 STOP_S_ALLOWED = 5.0
 """A shutdown that takes longer is a bug, regardless of the disk and the peers."""
-
-# A seed must produce the same trace in both builds (invariant 16).
-large_requests.WINDOW_OPERATIONS_INTERPRETED = large_requests.WINDOW_OPERATIONS
 
 
 class SimNode:

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from kvnode.codec.messages import RelayCall, RelayRequest, RelayResponse
+from kvnode.codec.messages import RelayCall, RelayRequest, RelayResponse, RelayResult
 from kvnode.errors import KvnodeError
 from kvnode.grpc_status import from_operation_error, to_operation_error
 from kvnode.peer.transport import OnRelayEnd, OnRelayResponse, PeerUnreachable, RelayReceiver
@@ -34,6 +34,13 @@ GAP_PROBABILITY = 0.5
 """The probability that a stream continues after a lost message."""
 BROKEN_NOTICED_S_MAX = 2.0
 """A node replaces a broken connection this soon, because its heartbeats or appends time out."""
+
+
+def ended_by(response: RelayResponse) -> list[RelayResult]:
+    """Return the results of a message, and an empty one for a call whose last part it carries."""
+    part = response.part
+    is_last = part is not None and part.offset + len(part.data) == part.size_bytes
+    return response.results + ([RelayResult(id=part.id)] if part is not None and is_last else [])
 
 
 class _Inbox:
@@ -195,7 +202,7 @@ class SimulatedRelayStream:
     def _receive(self, response: RelayResponse) -> None:
         if self._is_closed:
             return
-        for result in response.results:
+        for result in ended_by(response):
             name = self._names.pop(result.id, "")
             if name and result.error is None and self._network.on_crash_point(self.source, f"{name} {HEARD}"):
                 return
@@ -284,7 +291,7 @@ class SimulatedRelayStream:
         if not self.is_served:
             return
         carries = []
-        for result in response.results:
+        for result in ended_by(response):
             name = self._served.pop(result.id, "")
             if (
                 name

@@ -194,7 +194,7 @@ async def test_state_of_a_request_is_reported_until_it_ends(
         "admitted requests",
         "items with a deadline",
         "relayed calls without a result",
-        "windows of the forwarder",
+        "flows with requests",
     }
     group.resume()
     await put

@@ -39,6 +39,7 @@ async def serve(
     *,
     hops: int = 0,
     user: str = "",
+    flow: str = "",
     metadata: tuple[tuple[str, str], ...] = (),
 ) -> Any:
     """Serve an authorized `KV` request as a transport would: admit it, parse it, and record its latency.
@@ -56,8 +57,7 @@ async def serve(
     call = AwaitedCall(context, asyncio.get_running_loop())
     call.hops = hops
     try:
-        if kv.admit(method, call, user):
-            kv.serve(method, call, method.parse(data), len(data), user)
+        kv.serve(method, call, user, flow or user or PEER, data, lambda _: (call, method.parse(data)))
         outcome, _ = await call.outcome
     finally:
         call.cancel()

@@ -53,7 +53,7 @@ from kvnode.runtime.driver import Driver, Outbox
 from kvnode.runtime.incarnations import Incarnation, IncarnationTracker
 from kvnode.runtime.prefetch import Prefetcher
 from kvnode.runtime.request_context import RequestContext
-from kvnode.runtime.work_queue import WorkQueue
+from kvnode.scheduling.scheduler import Scheduler
 from kvnode.shard.budget import WorkMeter
 from kvnode.shard.replica import Replica
 from kvnode.space.accounting import Space
@@ -108,6 +108,7 @@ def make_driver(
     loop: asyncio.AbstractEventLoop,
     on_fatal: Callable[[BaseException], None],
     outbox: Outbox,
+    on_seats_free: Callable[[int, float], None] = lambda seats, sync_s: None,
 ) -> Driver:
     """Return a driver whose notifications are ignored."""
     return Driver(
@@ -121,6 +122,7 @@ def make_driver(
         on_space_wanted=lambda: None,
         on_watched=lambda shard: None,
         on_settled=lambda shard, settled: None,
+        on_seats_free=on_seats_free,
         on_synced=lambda duration, size_bytes: None,
         on_disk_stall_ended=lambda seconds: None,
     )
@@ -207,7 +209,10 @@ class RouterHarness:
         self.replica = self.replicas[0]
         worker: Any = InlineWorker(loop)
         log: Any = InstantLog()
-        self.driver = make_driver(self.replicas, log, worker, loop, self._fatal, self)
+        self._scheduler = Scheduler(loop, WorkMeter(), lambda error: self.driver.fatal(error))
+        self.driver = make_driver(
+            self.replicas, log, worker, loop, self._fatal, self, self._scheduler.free_seats
+        )
         self.map = ShardMap(1, dict.fromkeys(VOTERS, "h:1"), (VOTERS,) * shards)
         space = _ample_space(self.driver)
         proposer = Proposer(
@@ -234,7 +239,7 @@ class RouterHarness:
             self.two_phase.coordinators,
             leases,
             RpcInstrumentation(recorder, self.telemetry.tracing),
-            AdmissionController("1", lambda: 1 << 20, MemoryBudget()),
+            AdmissionController("1", MemoryBudget()),
             keyspaces,
         )
         for replica in self.replicas.values():
@@ -242,15 +247,13 @@ class RouterHarness:
 
     def _services(self, proposer: Proposer) -> Services:
         driver = self.driver
-        work_queue = WorkQueue(self.loop, WorkMeter(), driver.fatal)
+        scheduler = self._scheduler
         activity = Activity(self.loop, random.Random(0))
-        locks = LockWaitQueue(
-            self.loop, self._clock, proposer.check_serving, self._push, work_queue, activity
-        )
+        locks = LockWaitQueue(self.loop, self._clock, proposer.check_serving, self._push, scheduler, activity)
         responses = Responses("1", self.map, self._clock, driver.time, Degradation("1", (), {}))
         read_indexes = ReadIndexes("1", self.replicas, driver, self.relay, proposer)
         planner = Planner("1", self.map, self.replicas, locks, self._is_healthy, driver.time)
-        forwarder = Forwarder("1", self.map, self.relay, self.deadlines, driver.time)
+        forwarder = Forwarder("1", self.map, self.relay, driver.time)
         local = LocalReplicas(
             "1", driver, self.replicas, proposer, read_indexes, responses, locks, lambda peer: True, list
         )
@@ -267,10 +270,10 @@ class RouterHarness:
             contention=ContentionQueue(self.loop, proposer.check_serving, activity),
             local=local,
             router=Router("1", self.map, local, planner, forwarder, self._is_healthy),
-            work_queue=work_queue,
+            scheduler=scheduler,
             activity=activity,
             prefetcher=Prefetcher(
-                driver, MemoryStore(), {}, WorkMeter(), work_queue, lambda pages: self.loop.create_future()
+                driver, MemoryStore(), {}, WorkMeter(), scheduler, lambda pages: self.loop.create_future()
             ),
         )
 

@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class RelayCall(_message.Message):
-    __slots__ = ("id", "method", "request", "timeout_us", "hops", "traceparent", "tracestate", "nonblocking")
+    __slots__ = ("id", "method", "request", "timeout_us", "hops", "traceparent", "tracestate", "nonblocking", "flow")
     ID_FIELD_NUMBER: _ClassVar[int]
     METHOD_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
@@ -17,6 +17,7 @@ class RelayCall(_message.Message):
     TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
     TRACESTATE_FIELD_NUMBER: _ClassVar[int]
     NONBLOCKING_FIELD_NUMBER: _ClassVar[int]
+    FLOW_FIELD_NUMBER: _ClassVar[int]
     id: int
     method: str
     request: bytes
@@ -25,7 +26,8 @@ class RelayCall(_message.Message):
     traceparent: str
     tracestate: str
     nonblocking: bool
-    def __init__(self, id: _Optional[int] = ..., method: _Optional[str] = ..., request: _Optional[bytes] = ..., timeout_us: _Optional[int] = ..., hops: _Optional[int] = ..., traceparent: _Optional[str] = ..., tracestate: _Optional[str] = ..., nonblocking: bool = ...) -> None: ...
+    flow: str
+    def __init__(self, id: _Optional[int] = ..., method: _Optional[str] = ..., request: _Optional[bytes] = ..., timeout_us: _Optional[int] = ..., hops: _Optional[int] = ..., traceparent: _Optional[str] = ..., tracestate: _Optional[str] = ..., nonblocking: bool = ..., flow: _Optional[str] = ...) -> None: ...
 
 class RelayRequest(_message.Message):
     __slots__ = ("message", "calls", "cancelled", "access_epoch", "sent_bytes")
@@ -51,12 +53,26 @@ class RelayResult(_message.Message):
     error: _kv_pb2.OperationError
     def __init__(self, id: _Optional[int] = ..., response: _Optional[bytes] = ..., error: _Optional[_Union[_kv_pb2.OperationError, _Mapping]] = ...) -> None: ...
 
+class RelayPart(_message.Message):
+    __slots__ = ("id", "size_bytes", "offset", "data")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    size_bytes: int
+    offset: int
+    data: bytes
+    def __init__(self, id: _Optional[int] = ..., size_bytes: _Optional[int] = ..., offset: _Optional[int] = ..., data: _Optional[bytes] = ...) -> None: ...
+
 class RelayResponse(_message.Message):
-    __slots__ = ("message", "results", "received_bytes")
+    __slots__ = ("message", "results", "received_bytes", "part")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     RECEIVED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    PART_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     results: _containers.RepeatedCompositeFieldContainer[RelayResult]
     received_bytes: int
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., results: _Optional[_Iterable[_Union[RelayResult, _Mapping]]] = ..., received_bytes: _Optional[int] = ...) -> None: ...
+    part: RelayPart
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., results: _Optional[_Iterable[_Union[RelayResult, _Mapping]]] = ..., received_bytes: _Optional[int] = ..., part: _Optional[_Union[RelayPart, _Mapping]] = ...) -> None: ...

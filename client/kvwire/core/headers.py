@@ -63,6 +63,7 @@ class RequestHeaders:
     __slots__ = (
         "_metadata",
         "authority",
+        "authorization",
         "content_length",
         "content_type",
         "encoding",
@@ -89,6 +90,7 @@ class RequestHeaders:
         if prefix is None:
             self.fields, self.size = fields, list_size(fields)
             self.method = self.path = self.content_type = self.authority = b""
+            self.authorization = b""
             self.encoding = b"identity"
             self.timeout: float | None = None
             self.timeout_is_bad = False
@@ -98,6 +100,7 @@ class RequestHeaders:
             self.method = prefix.method
             self.path = prefix.path
             self.authority = prefix.authority
+            self.authorization = prefix.authorization
             scheme = b"known"
             self.content_type = prefix.content_type
             self.encoding = prefix.encoding
@@ -123,6 +126,8 @@ class RequestHeaders:
             is_regular = True
             if name == b"content-type":
                 self.content_type = value
+            elif name == b"authorization":
+                self.authorization = value
             elif name == b"grpc-timeout":
                 self.timeout = decode_timeout(value)
                 self.timeout_is_bad = self.timeout is None

@@ -465,7 +465,7 @@ class ServerCall(Stream["ServerConnection"]):
             self.connection.put(self.connection.header_frames(self.id, block, 0))
 
     def shed_connection(self, trailer_block: bytes, should_shed: Callable[[float], bool]) -> None:
-        """Shed further calls of this method on this connection, to survive a flood of small requests.
+        """Shed further calls with this method, connection and `authorization`, to survive a flood of them.
 
         While `should_shed(now)` returns True, calls are rejected with `trailer_block` as soon as their
         headers arrive. That is very cheap, and neither the header filter nor a handler sees them. This does
@@ -473,7 +473,7 @@ class ServerCall(Stream["ServerConnection"]):
         """
         if self.message is not None and len(self.message[1]) <= SMALL_REQUEST_BYTES:
             self.connection.shedding[self.head.path] = Shedding(
-                trailer_block, should_shed, self.connection.received_at
+                trailer_block, should_shed, self.connection.received_at, self.head.authorization
             )
 
     def finish_with(self, context: ServicerContext) -> None:

@@ -18,11 +18,6 @@ from kvwire.server.responses import Shedding
 
 SWEEP_SECONDS_MIN: Final = 0.1
 SWEEP_SECONDS_MAX: Final = 1.0
-FLOOD_WORK: Final = 3 * limits.WORK_PER_ITERATION_MAX
-"""The extra work budget per loop iteration while calls are being shed.
-
-Shed calls are cheap, and their rejections should not have to queue.
-"""
 NOT_HTTP2_BODY: Final = (
     b"This port serves gRPC, which requires HTTP/2 (plaintext unless TLS is configured).\n"
     b"Use a gRPC client such as grpcurl. Load balancers can use TCP or gRPC health checks.\n"
@@ -59,7 +54,6 @@ class ServerConnection(Connection["ServerCall"]):
         self._preface = PREFACE
         self._sweep_timer: asyncio.TimerHandle | None = None
         self._sweep_at = 0.0
-        self._shed_at = -1.0
         self.shedding: dict[bytes, Shedding] = {}
         """The active load shedding by method path. See `ServerCall.shed_connection`."""
         self._streams_max = streams_max
@@ -98,11 +92,6 @@ class ServerConnection(Connection["ServerCall"]):
             self._send_deferred_preface()
         super().receive(data, now)
 
-    def _frames(self, data: bytes, position: int) -> None:
-        if self._shed_at == self.received_at:
-            self.work -= FLOOD_WORK
-        super()._frames(data, position)
-
     def _read_fields(self, fields: list[Field], prefix: RequestHeaders | None) -> RequestHeaders:
         return RequestHeaders(fields, prefix)
 
@@ -121,20 +110,21 @@ class ServerConnection(Connection["ServerCall"]):
                 self.reset_stream(
                     stream_id, frames.PROTOCOL_ERROR, headers.malformed or CONTENT_LENGTH_MISMATCH
                 )
-            elif not (self.shedding and self._maybe_shed(stream_id, headers.path)):
+            elif not (self.shedding and self._maybe_shed(stream_id, headers)):
                 stream = self.streams[stream_id] = self.accept(self, stream_id)
                 stream.content_left = headers.content_length
                 stream.on_request(headers, ended)
 
-    def _maybe_shed(self, stream_id: int, path: bytes) -> bool:
+    def _maybe_shed(self, stream_id: int, headers: RequestHeaders) -> bool:
         """Reject the call if its method is being shed, and return True in that case.
 
         No stream object is created, so the request's DATA frames are dropped as late frames.
         """
-        shedding = self.shedding.get(path)
-        if shedding is None or not shedding.should_reject(self.received_at):
+        shedding = self.shedding.get(headers.path)
+        if shedding is None or shedding.credentials != headers.authorization:
             return False
-        self._shed_at = self.received_at
+        if not shedding.should_reject(self.received_at):
+            return False
         self.put(self.header_frames(stream_id, shedding.block, frames.END_STREAM))
         self.rate_limits.expect_late(limits.STREAM_WINDOW_BYTES)
         return True

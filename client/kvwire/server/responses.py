@@ -58,9 +58,13 @@ SHEDDING_SECONDS: Final = 1.0
 
 
 class Shedding:
-    """Load shedding for one method on one connection. It expires after a second without a rejection."""
+    """Load shedding for one caller of a method. It expires after a second without a rejection."""
 
-    def __init__(self, trailer_block: bytes, should_shed: Callable[[float], bool], now: float) -> None:
+    def __init__(
+        self, trailer_block: bytes, should_shed: Callable[[float], bool], now: float, credentials: bytes = b""
+    ) -> None:
+        self.credentials = credentials
+        """The header `authorization` of the shed calls. A proxy's connection carries those of many users."""
         self.block = RESPONSE + trailer_block
         self._should_shed = should_shed
         self._rejected_at = now

@@ -62,26 +62,20 @@ class KvGuard:
 
     def _serve(self, caller: Principal, call: ClientCall, message: bytes) -> None:
         user = "" if caller is ANONYMOUS else caller.user
-        service = self._service
-        if not service.admit(self._method, call, user):
-            return
-        if service.may_parse(self._method, message):
-            self._start(caller, user, call, message)
-        else:
-            sender = f"{self._authorizer.keyspace} {user}"
-            service.wait_for_turn(self._method, call, sender, message, partial(self._on_turn, call, message))
+        parse = partial(self._parse, caller, call, message)
+        self._service.serve(self._method, call, user, user or call.peer, message, parse)
 
-    def _on_turn(self, call: ClientCall, message: bytes) -> None:
+    def _parse(
+        self, caller: Principal, call: ClientCall, message: bytes, has_waited: bool
+    ) -> tuple[Call, KvRequest]:
         try:
-            # The rules may have changed while the request was waiting.
-            caller = self._authorizer.authenticate(call.connection, call.metadata, call.peer)
-            user = "" if caller is ANONYMOUS else caller.user
-            if self._service.admit_again(self._method, call, user):
-                self._start(caller, user, call, message)
+            if has_waited:  # The rules may have changed meanwhile.
+                caller = self._authorizer.authenticate(call.connection, call.metadata, call.peer)
+            return self._authorized(caller, call, message)
         except KvnodeError as error:
-            call.fail(self._authorizer.audit_denial(error, call.peer))
+            raise self._authorizer.audit_denial(error, call.peer) from None
 
-    def _start(self, caller: Principal, user: str, call: ClientCall, message: bytes) -> None:
+    def _authorized(self, caller: Principal, call: ClientCall, message: bytes) -> tuple[Call, KvRequest]:
         request = self._method.parse(message)
         # Only the access policy may fill this field, which goes into the log without validation.
         if isinstance(request, KeyspaceRequest):
@@ -99,7 +93,7 @@ class KvGuard:
             authorization = self._authorization(caller, call, request)
             call.on_authorized(authorization)
             call.last_check = partial(_unless_denied, authorization)
-        self._service.serve(self._method, served, request, len(message), user)
+        return served, request
 
     def _authorization(self, caller: Principal, call: ClientCall, request: KvRequest) -> Authorization:
         return Authorization(

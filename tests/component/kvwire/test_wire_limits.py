@@ -1,4 +1,4 @@
-"""Tests that a node's kvwire servers stay within the memory budget (invariants 15 and 21)."""
+"""Tests that a node's kvwire servers stay within the memory budget (invariants 15 and 39)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of the limit on the open calls of a grpcio server (invariants 15 and 21)."""
+"""Tests of the limit on the open calls of a grpcio server (invariants 15 and 39)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.wire import raw
 from tests.wire.clock import guard_s
 
 LIMIT = 32
-SHARE = LIMIT // 16
+SHARE = LIMIT // 2
 UNARY = "/kvapi.v1.Access/WhoAmI"
 STREAM = "/kvapi.v1.KV/Watch"
 PEER = "/kvapi.v1.Election/RequestVote"
@@ -111,8 +111,8 @@ async def fill(stack: AsyncExitStack, address: str, user: str = "", path: str = 
 async def test_unread_small_responses_on_many_connections_are_limited(
     stack: AsyncExitStack, address: str, path: str
 ) -> None:
-    held = [await fill(stack, address, path=path) for _ in range(17)]
-    assert held == [LIMIT + SHARE] + [SHARE] * 15 + [0]
+    held = [await fill(stack, address, path=path) for _ in range(3)]
+    assert held == [LIMIT + SHARE, SHARE // 8, 0]
 
 
 async def test_user_who_fills_the_limit_leaves_a_reserve_for_others(

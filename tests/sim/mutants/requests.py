@@ -28,10 +28,10 @@ MUTANTS = (
         (
             Change(
                 "kvnode.api.kv_service",
-                "        call.on_cancel = served.cancel\n",
-                "        if call.hops and isinstance(request, (PutRequest, DeleteRequest)):\n"
-                "            request.request = None\n"
-                "        call.on_cancel = served.cancel\n",
+                "            self._request = request\n",
+                "            if context.hops and isinstance(request, (PutRequest, DeleteRequest)):\n"
+                "                request.request = None\n"
+                "            self._request = request\n",
             ),
         ),
     ),

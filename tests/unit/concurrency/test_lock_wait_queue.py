@@ -490,7 +490,8 @@ async def test_release_wakes_many_large_waiters_over_several_iterations(harness:
         woken.append(number)
 
     waiting = asyncio.gather(*map(wait, range(200)))
-    await yield_to_loop()
+    for _ in range(10):
+        await yield_to_loop()
     assert harness.local.locks.waiting(0) == 200
     decided = asyncio.ensure_future(harness.decide(OLD))
     while not woken:
@@ -514,10 +515,10 @@ async def test_read_proceeds_although_its_own_check_exceeds_the_work_of_an_itera
 
 def use_up_iterations(harness: TwoPhaseHarness, count: int = 5) -> None:
     """Leave no room for locks now, and delay deferred requests as another user's expensive reads would."""
-    work_queue = harness.services.work_queue
-    work_queue.charge_locks(limits.REQUESTS_WORK_MAX)
+    scheduler = harness.services.scheduler
+    scheduler.charge_locks(limits.REQUESTS_WORK_MAX)
     for kind in range(count):
-        work_queue.reserve("other", str(kind), limits.REQUESTS_WORK_MAX)
+        scheduler.reserve("other", str(kind), limits.REQUESTS_WORK_MAX)
 
 
 @simulated
@@ -529,7 +530,7 @@ async def test_waiter_that_is_deferred_when_it_wounds_keeps_its_place(harness: T
     await asyncio.sleep(WOUND_AFTER / 2)
     younger = asyncio.ensure_future(until_free(harness, WRITE, me=YOUNG))
     await yield_to_loop()
-    harness.services.work_queue.charge_locks(limits.REQUESTS_WORK_MAX)
+    harness.services.scheduler.charge_locks(limits.REQUESTS_WORK_MAX)
     harness.loop.call_at(wound_at, harness.local.locks.claims.release, harness.replica, holder)
     await older
     assert not younger.done()
@@ -580,7 +581,7 @@ async def test_hopeless_transactions_are_rejected_although_the_iteration_has_no_
     waiting = asyncio.gather(*(until_free(harness, wanted, me=txn(n, n)) for n in range(100, 200)))
     await yield_to_loop()
     harness.local.locks.on_decided(0.1)
-    harness.services.work_queue.charge_locks(limits.REQUESTS_WORK_MAX)
+    harness.services.scheduler.charge_locks(limits.REQUESTS_WORK_MAX)
     request = kv_pb2.TxnRequest(then=[put(harness.key(0)), put(harness.key(1))])
     with pytest.raises(Overloaded, match="100 transactions are waiting"):
         await harness.serve(request, harness.context(0.5))

@@ -1,4 +1,4 @@
-"""Tests the count of each user's leases, on which the reserve of invariant 21 depends."""
+"""Tests the count of each user's leases, on which the reserve of invariant 39 depends."""
 
 from __future__ import annotations
 

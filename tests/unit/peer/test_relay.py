@@ -330,9 +330,7 @@ PUT = PutRequest(key=b"k").encode() + PutRequest(value=b"v").encode()
 def serve_forwarded(pair: RelayPair) -> list[RelayedCall]:
     """Give the peer the real handlers of forwarded requests, and return the calls that they pass on."""
     served: list[RelayedCall] = []
-    kv: Any = SimpleNamespace(
-        admit=lambda *_: True, may_parse=lambda *_: True, serve=lambda method, call, *_: served.append(call)
-    )
+    kv: Any = SimpleNamespace(serve=lambda *arguments: served.append(arguments[-1](False)[0]))
     pair.peer.handlers.update(RelayedMethods(kv, kv, lambda *_: None).handlers())
     return served
 

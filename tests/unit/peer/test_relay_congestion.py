@@ -19,7 +19,7 @@ async def test_congested_stream_rejects_large_reads_but_not_small_reads_or_write
         "b:1",
         sent.put_nowait,
         lambda _: None,
-        is_congested=lambda: True,
+        is_congested=lambda _: True,
     )
     session.on_request(message_from_b(RelayRequest(calls=[RelayCall(id=n, method="Any") for n in (1, 2, 3)])))
     for call, is_read, size_bytes in zip(started, (True, True, False), (100_000, 100, 100_000), strict=True):

@@ -17,8 +17,6 @@ from kvnode.runtime.request_context import HOPS_MAX, LongWait, RequestContext
 from tests.support.relay_pair import NAMES, RelayPair, settle
 from tests.support.virtual_time import in_virtual_time
 
-WINDOW = limits.FORWARDS_PER_PEER_MAX
-
 
 class Harness(RelayPair):
     """The forwarder of node "a"."""
@@ -26,7 +24,7 @@ class Harness(RelayPair):
     def __init__(self) -> None:
         super().__init__()
         shard_map = ShardMap(1, {name: f"{name}:1" for name in NAMES}, (NAMES,))
-        self.forwarder = Forwarder("a", shard_map, self.relay, self.deadlines, self.loop.time)
+        self.forwarder = Forwarder("a", shard_map, self.relay, self.loop.time)
 
     def forward(
         self,
@@ -47,14 +45,6 @@ class Harness(RelayPair):
             is_write=is_write,
             is_parked=is_parked,
         )
-
-    async def fill_window(self) -> list[ForwardedRequest]:
-        """Forward as many requests to "b" as may be in flight, and clear its list of started calls."""
-        requests = [self.forward(b"%d" % number) for number in range(WINDOW)]
-        await settle()
-        assert len(self.peer.started) == WINDOW
-        self.peer.started.clear()
-        return requests
 
 
 @in_virtual_time
@@ -88,67 +78,47 @@ async def test_only_a_write_that_was_sent_has_an_unknown_outcome(
 
 
 @in_virtual_time
-async def test_requests_beyond_the_window_of_a_peer_wait_in_order() -> None:
+async def test_peer_learns_the_flow_of_a_request() -> None:
     harness = Harness()
-    in_flight = await harness.fill_window()
-    for request in (b"first", b"second", b"third"):
+    harness.forward(b"1", flow="ann")
+    harness.forward(b"2")
+    await settle()
+    assert [call.flow for call in harness.peer.calls.values()] == ["ann", "a"]
+
+
+@in_virtual_time
+async def test_large_response_arrives_in_parts_and_delays_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "RELAY_PART_SIZE_BYTES", 10)
+    harness = Harness()
+    responses = {b"large": bytes(range(95)), b"medium": bytes(range(30)), b"small": b"s"}
+    for request in responses:
         harness.forward(request)
-    harness.forward(b"elsewhere", "c")
     await settle()
-    assert (harness.peer.started, harness.transport.peers["c"].started) == ([], [b"elsewhere"])
-    harness.peer.calls[b"0"].respond(b"done")
-    await settle()
-    assert (harness.outcomes, harness.peer.started) == ({b"0": b"done"}, [b"first"])
-    in_flight[1].cancel()
-    await settle()
-    assert (harness.peer.cancelled, harness.peer.started) == ([b"1"], [b"first", b"second"])
+    for request, response in responses.items():
+        harness.peer.calls[request].respond(response)
+    await asyncio.sleep(1)
+    assert list(harness.outcomes.items()) == list(reversed(responses.items()))
 
 
+@pytest.mark.interpreted
+@pytest.mark.parametrize("is_write", [False, True])
 @in_virtual_time
-async def test_request_that_ends_in_the_queue_is_never_sent() -> None:
-    """The error of an expired one is therefore definite."""
+async def test_large_response_without_room_fails_only_a_read(
+    monkeypatch: pytest.MonkeyPatch, is_write: bool
+) -> None:
+    """A write has taken effect, so it cannot be repeated when there is room."""
+
+    class NoRoom(LongWait):
+        def grow_response(self, size_bytes: int) -> bool:
+            return False
+
+    monkeypatch.setattr(limits, "RELAY_PART_SIZE_BYTES", 10)
     harness = Harness()
-    await harness.fill_window()
-    harness.forward(b"expired", timeout=1.0)
-    harness.forward(b"cancelled").cancel()
-    harness.forward(b"patient")
-    await asyncio.sleep(1.01)
-    assert {request: type(error) for request, error in harness.outcomes.items()} == {
-        b"expired": DeadlineExpired
-    }
-    assert harness.peer.started == []
-    harness.peer.calls[b"0"].respond(b"")
+    harness.forward(b"1", is_write=is_write, long_wait=NoRoom())
     await settle()
-    assert harness.peer.started == [b"patient"]
-
-
-@in_virtual_time
-async def test_write_that_expires_after_it_has_left_the_queue_has_an_unknown_outcome() -> None:
-    harness = Harness()
-    in_flight = await harness.fill_window()
-    harness.forward(b"queued", timeout=1.0)
-    in_flight[0].cancel()
-    await asyncio.sleep(1.01)
-    assert type(harness.outcomes[b"queued"]) is OutcomeUnknown
-
-
-@in_virtual_time
-async def test_renewals_parked_reads_and_the_first_requests_of_a_user_bypass_the_queue() -> None:
-    """Invariant 21."""
-    harness = Harness()
-    await harness.fill_window()
-    own = [b"ann%d" % number for number in range(limits.FORWARDS_UNQUEUED_PER_USER + 1)]
-    for request in own:
-        harness.forward(request, user="ann")
-    harness.forward(b"bob", user="bob")
-    harness.forward(b"renewal", is_renewal=True)
-    harness.forward(b"parked", is_parked=True)
-    await settle()
-    assert harness.peer.started == [*own[:-1], b"bob", b"renewal", b"parked"]
-    assert harness.forwarder.in_flight == WINDOW + len(own) + 1
-    harness.peer.calls[b"bob"].respond(b"")
-    await settle()
-    assert own[-1] not in harness.peer.started, "a request outside the window has freed a place in it"
+    harness.peer.calls[b"1"].respond(bytes(1_000))
+    await asyncio.sleep(1)
+    assert type(harness.outcomes[b"1"]) is (bytes if is_write else Overloaded)
 
 
 @in_virtual_time
@@ -177,8 +147,7 @@ async def test_ended_requests_release_everything(ending: str) -> None:
 
     harness = Harness()
     wait = CountedWait()
-    requests = await harness.fill_window()
-    requests += [harness.forward(b"ann%d" % number, user="ann") for number in range(WINDOW + 3)]
+    requests = [harness.forward(b"ann%d" % number, flow="ann") for number in range(3)]
     requests.append(harness.forward(b"renewal", is_renewal=True))
     requests.append(harness.forward(b"parked", is_parked=True, long_wait=wait))
     assert wait.parked == 1
@@ -197,8 +166,3 @@ async def test_ended_requests_release_everything(ending: str) -> None:
     await settle()
     assert len(harness.outcomes) == (0 if ending == "cancellation" else len(requests))
     assert (harness.forwarder.in_flight, len(harness.deadlines), wait.parked) == (0, 0, 0)
-    harness.peer.started.clear()
-    await harness.fill_window()
-    harness.forward(b"queued")
-    await settle()
-    assert harness.peer.started == []

@@ -208,7 +208,7 @@ async def test_an_anonymous_call_in_flight_gets_no_response_once_the_keyspace_ha
 ) -> None:
     """A node that lags admits a read, and then receives the rules together with the read index."""
     node = node_with({}, AccessRules())
-    service: Any = SimpleNamespace(admit=lambda *_: True, may_parse=lambda *_: True, serve=lambda *_: None)
+    service: Any = SimpleNamespace(serve=lambda *given: given[-1](False))
     guard = KvGuard(node, MethodAuthorizer(node, KEYSPACE.path, "k"), KEYSPACE, service)
     calls = [ClientCall({}, (), REMOTE, None) for _ in range(2)]
     for call in calls:
@@ -224,9 +224,7 @@ async def test_an_invalid_keyspace_name_is_not_copied_for_each_operation() -> No
     """Authorization, auditing and sampling build the native keys before the request is validated."""
     node = node_with({}, rules_with({"add_token": token_of("root")}, admins=("root",)))
     served: list[Any] = []
-    service: Any = SimpleNamespace(
-        admit=lambda *_: True, may_parse=lambda *_: True, serve=lambda *given: served.append(given[2])
-    )
+    service: Any = SimpleNamespace(serve=lambda *given: served.append(given[-1](False)[1]))
     guard = KvGuard(node, MethodAuthorizer(node, KEYSPACE.path), KEYSPACE, service)
     txn = EtcdTxnRequest(compare=[EtcdCompare(key=b"a")] * 200)
     message = KeyspaceRequest(keyspace="k" * 20_000, txn=txn).encode()

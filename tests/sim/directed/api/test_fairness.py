@@ -1,6 +1,6 @@
 """Tests that one caller's waiting requests, renewals and watches cannot starve other callers.
 
-They cover invariants 15 and 21.
+They cover invariants 21 and 39.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ async def test_waiting_reads_do_not_starve_writes(
         await asyncio.sleep(6)
     await advance(kv)
     assert {await outcome(call) for call in calls} == {"OK"}
-    assert cluster.node(node).kv.admission.parked == cluster.node(node).kv.in_flight == 0
+    assert cluster.node(node).kv.admission.parked.total == cluster.node(node).kv.in_flight == 0
 
 
 @on_simulated_cluster()
@@ -111,15 +111,13 @@ async def test_forwarded_session_reads_do_not_block_other_forwarded_requests(
 
 
 @on_simulated_cluster()
-async def test_forwarded_reads_in_a_contention_queue_count_against_the_user_limit(
+async def test_forwarded_reads_in_a_contention_queue_count_as_parked(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Reads that wait for a reservation do not count against the limit of forwarded requests."""
     monkeypatch.setattr(limits, "FORWARDS_IN_FLIGHT_MAX", 4)
     greedy = await Admin(cluster).add_user("greedy", write=[PREFIX])
-    node = cluster.node("n2")
-    security = node.config.security.model_copy(update={"waiting_per_user_max": 6})
-    node.config = node.config.model_copy(update={"security": security})
+    monkeypatch.setattr(limits, "PARKED_MAX", 6)
     gets = [
         kv_pb2.GetRequest(key=KEY, turn=kv_pb2.Turn(transaction=b"%016d" % number, wait=True))
         for number in range(8)
@@ -127,7 +125,7 @@ async def test_forwarded_reads_in_a_contention_queue_count_against_the_user_limi
     batch = cluster.stub("n2").Batch(batch_of(*gets), metadata=greedy.metadata, timeout=20)
     await asyncio.sleep(0.2)
     assert await outcome(cluster.stub("n2").Put(PUT, timeout=1)) == "OK"
-    assert sum("waiting_per_user_max" in result.error.message for result in (await batch).results) == 2
+    assert sum("operations that wait" in result.error.message for result in (await batch).results) == 2
 
 
 @pytest.mark.parametrize(
@@ -139,7 +137,7 @@ async def test_forwarded_reads_in_a_contention_queue_count_against_the_user_limi
 async def test_user_keeps_a_reserve_while_the_writes_of_another_wait_for_a_lock(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch, limit: str, node: str
 ) -> None:
-    """The busy user gets the whole limit, and the other user gets a reserve of one sixteenth.
+    """The busy user gets the whole limit, and the other user gets a reserve of one eighth.
 
     An anonymous lease renewal still succeeds.
     """
@@ -151,7 +149,7 @@ async def test_user_keeps_a_reserve_while_the_writes_of_another_wait_for_a_lock(
     holder = local.locks.new_priority()
     await local.locks.until_free(local.replicas[0], Locks(writes=(KEY,)), RequestContext(0.0), holder, holder)
     monkeypatch.setattr(admission, "IN_FLIGHT_LIMIT_MIN", 64)
-    monkeypatch.setattr(cluster.node("n1").kv.admission, "_limit", 64)
+    monkeypatch.setattr(cluster.node("n1").kv.admission, "limit", 64)
     stub = cluster.stub(node)
     batches = []
     for token in tokens:
@@ -162,39 +160,8 @@ async def test_user_keeps_a_reserve_while_the_writes_of_another_wait_for_a_lock(
     local.locks.claims.release(local.replicas[0], holder)
     assert [reasons(await batch) for batch in batches] == [
         {"OK": 32, "OVERLOADED": 8},
-        {"OK": 2, "OVERLOADED": 38},
+        {"OK": 4, "OVERLOADED": 36},
     ]
-
-
-@on_simulated_cluster()
-async def test_forwarded_requests_queue_per_peer_and_a_light_user_skips_the_queue(
-    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The batch has more writes than the leader admits at once. All wait for a lock, and none fails."""
-    monkeypatch.setattr(limits, "FORWARDS_PER_PEER_MAX", 4)
-    modest = await Admin(cluster).add_user("modest", write=[b""])
-    local = cluster.node("n1").serving.local
-    holder = local.locks.new_priority()
-    await local.locks.until_free(local.replicas[0], Locks(writes=(KEY,)), RequestContext(0.0), holder, holder)
-    stub = cluster.stub("n2")
-    batch = stub.Batch(kv_pb2.BatchRequest(operations=40 * [{"put": {"key": KEY}}]), timeout=20)
-    await asyncio.sleep(0.2)
-    assert await outcome(stub.Put(PUT, metadata=modest.metadata, timeout=1)) == "OK"
-    with pytest.raises(grpc.RpcError, match="queue of requests to forward to n1; nothing was stored"):
-        await stub.Put(PUT, timeout=1)
-    local.locks.claims.release(local.replicas[0], holder)
-    assert reasons(await batch) == {"OK": 40}
-
-
-def test_user_reserves_are_capped_at_twice_the_limit() -> None:
-    """The bound holds for any number of users."""
-    shared = limits.SharedLimit("things")
-    for user in range(32):
-        shared.acquire(f"user{user}", 16)
-    with pytest.raises(KvnodeError, match="16 things"):
-        shared.acquire("another", 16)
-    shared.release("user0")
-    shared.acquire("another", 16)
 
 
 EXCESSIVE_TIMEOUT_S = 2 * limits.DEADLINE_S_MAX
@@ -262,7 +229,7 @@ async def test_waiting_requests_hold_a_limited_number_of_bytes(
 
 @on_simulated_cluster()
 async def test_user_has_a_limited_number_of_waiting_operations(
-    cluster: SimulatedCluster, kv: AsyncClient
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each operation of a batch counts. The error names the setting, and other users are not affected."""
     admin = Admin(cluster)
@@ -270,17 +237,14 @@ async def test_user_has_a_limited_number_of_waiting_operations(
     modest = await admin.add_user("modest", read=[PREFIX])
     get = await waiting_get(cluster)
     node = cluster.node("n1")
-    security = node.config.security.model_copy(update={"waiting_per_user_max": 5})
-    node.config = node.config.model_copy(update={"security": security})
+    monkeypatch.setattr(limits, "PARKED_MAX", 16)
     stub = cluster.stub("n1")
     batch = stub.Batch(
-        kv_pb2.BatchRequest(operations=5 * [{"get": get}]), metadata=greedy.metadata, timeout=20
+        kv_pb2.BatchRequest(operations=16 * [{"get": get}]), metadata=greedy.metadata, timeout=20
     )
     other = stub.Get(get, metadata=modest.metadata, timeout=20)
     await cluster.until(lambda: node.kv.in_flight == 2)
-    with pytest.raises(
-        grpc.RpcError, match=r"user greedy has 5 .* security\.waiting_per_user_max"
-    ) as rejected:
+    with pytest.raises(grpc.RpcError, match=r"16 operations that wait .* node\.memory_bytes") as rejected:
         await stub.Get(get, metadata=greedy.metadata, timeout=20)
     assert getattr(from_rpc_error(rejected.value), "retry_after_ms", None)
     await advance(kv)
@@ -295,7 +259,8 @@ async def test_user_with_few_requests_is_admitted_while_another_fills_the_node(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The reserve for other users does not reduce the busy user's share of the admission limit."""
-    monkeypatch.setattr(admission, "RESERVED_PER_USER", 2)
+    monkeypatch.setattr(admission, "IN_FLIGHT_LIMIT_MIN", 16)
+    cluster.node("n1").kv.admission.limit = 16
     admin = Admin(cluster)
     busy = await admin.add_user("busy", write=[b""])
     modest = await admin.add_user("modest", write=[b""])
@@ -303,11 +268,11 @@ async def test_user_with_few_requests_is_admitted_while_another_fills_the_node(
     await stub.Put(PUT, timeout=5)
     cluster.network.slow("n1", "n2", 200)
     cluster.network.slow("n1", "n3", 200)
-    flood = [stub.Put(PUT, metadata=busy.metadata, timeout=5) for _ in range(12)]
+    flood = [stub.Put(PUT, metadata=busy.metadata, timeout=5) for _ in range(20)]
     delete = stub.Delete(kv_pb2.DeleteRequest(key=b"other"), metadata=modest.metadata, timeout=5)
     put = stub.Put(PUT, metadata=modest.metadata, timeout=5)
     assert [await outcome(put), await outcome(delete)] == ["OK", "OK"]
-    assert Counter([await outcome(call) for call in flood]) == {"OK": 8, "OVERLOADED": 4}
+    assert Counter([await outcome(call) for call in flood]) == {"OK": 16, "OVERLOADED": 4}
 
 
 @pytest.mark.slow
@@ -346,7 +311,6 @@ async def test_user_with_few_watches_gets_one_while_another_holds_all(
 ) -> None:
     """The reserve for other users does not reduce the busy user's share of the watch limit."""
     monkeypatch.setattr(limits, "WATCHES_MAX", 10)
-    monkeypatch.setattr(limits, "WATCHES_RESERVED_PER_USER", 2)
     admin = Admin(cluster)
     watches = cluster.node("n1").serving.watches
     calls = []
@@ -367,7 +331,7 @@ async def test_user_gets_a_watch_while_another_holds_all_filters_under_a_prefix(
     monkeypatch.setattr(limits, "WATCH_FILTERS_PER_PREFIX_MAX", 16)
     admin = Admin(cluster)
     calls = []
-    for user, expected in (("busy", 16), ("modest", 17)):
+    for user, expected in (("busy", 16), ("modest", 18)):
         token = await admin.add_user(user, read=[PREFIX])
         calls.append(cluster.stub("n1").Watch(metadata=token.metadata))
         for number in range(18):

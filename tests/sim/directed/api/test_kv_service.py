@@ -10,9 +10,9 @@ import pytest
 from structlog.testing import capture_logs
 
 from kvapi.v1 import kv_pb2, replication_pb2
+from kvnode import limits
 from kvnode.api.admission import IN_FLIGHT_LIMIT_MIN, WAIT_S_MAX, WINDOW, AdmissionController
 from kvnode.api.client_calls import WireCall
-from kvnode.api.kv_service import STARTS_PER_ITERATION
 from kvnode.errors import Corrupt, InvalidRequest, KvnodeError, OutcomeUnknown, Overloaded
 from kvnode.memory_budget import MemoryBudget
 from kvnode.node import Node
@@ -188,9 +188,10 @@ async def test_burst_starts_in_groups_and_in_order(nodes: InMemoryCluster) -> No
     leader = leader_of(nodes, b"k")
     log = leader.replicas[shard_of(nodes, b"k")].raft.log
     before = log.last_index
-    calls = [start(leader, PUT) for _ in range(4 * STARTS_PER_ITERATION)]
+    calls = [start(leader, PUT) for _ in range(128)]
     await asyncio.sleep(0)
-    assert (leader.kv.in_flight, log.last_index - before) == (len(calls), STARTS_PER_ITERATION)
+    assert leader.kv.in_flight == len(calls)
+    assert 16 < log.last_index - before <= 40
     calls.pop().cancel()
     assert [(await call).revision for call in calls] == list(range(before + 1, before + 1 + len(calls)))
     assert (leader.kv.in_flight, log.last_index - before) == (0, len(calls))
@@ -248,53 +249,53 @@ class FakeServerCall:
 
 
 @on_in_memory_cluster
-async def test_rejected_connection_is_shed_to_leave_capacity_for_others(nodes: InMemoryCluster) -> None:
-    """The node sheds and counts the connection's calls until half of the admission limit is free.
-
-    Other connections are served as soon as there is any capacity.
-    """
+async def test_rejected_flow_is_shed_while_others_are_served(nodes: InMemoryCluster) -> None:
+    """The node counts the calls that it sheds."""
     node = leader_of(nodes, b"k")
     rejected: Any = FakeServerCall()
-    node.kv.admission.in_flight = IN_FLIGHT_LIMIT_MIN
-    assert not node.kv.admit(KV_METHODS["Get"], WireCall(rejected), "")
+    call = WireCall(rejected)
+    node.kv.admission.direct.add("flood", IN_FLIGHT_LIMIT_MIN)
+    node.kv.serve(KV_METHODS["Get"], call, "", "flood", b"", lambda _: pytest.fail("the request was parsed"))
     assert rejected.code == Overloaded.code
-    node.kv.admission.in_flight = IN_FLIGHT_LIMIT_MIN // 2
     assert rejected.sheds(node.loop.time())
     await serve(node.kv, GET)
-    node.kv.admission.in_flight = 0
+    node.kv.admission.direct.release("flood")
     assert not rejected.sheds(node.loop.time())
     assert node.core.telemetry.recorder.series["get", 0].outcomes == {"OVERLOADED": 2}
 
 
 @on_in_memory_cluster
-async def test_peer_is_not_shed_after_a_rejected_request(nodes: InMemoryCluster) -> None:
+async def test_forwarded_request_keeps_its_flow(nodes: InMemoryCluster) -> None:
     """A peer forwards the requests of all its clients, including those that send few."""
-    leader = leader_of(nodes, b"k")
+    leader_of(nodes, b"k").kv.admission.forwarded.add(
+        "heavy", limits.FORWARDS_IN_FLIGHT_MAX + limits.PARKED_MAX
+    )
     follower = follower_of(nodes, b"k")
-    leader.kv.admission.in_flight = IN_FLIGHT_LIMIT_MIN
     with pytest.raises(Overloaded):
-        await serve(follower.kv, PUT)
-    leader.kv.admission.in_flight = IN_FLIGHT_LIMIT_MIN // 2
-    assert (await serve(follower.kv, PUT)).revision
-    leader.kv.admission.in_flight = 0
+        await serve(follower.kv, PUT, flow="heavy")
+    assert (await serve(follower.kv, PUT, flow="light")).revision
 
 
 def test_admission_rejects_requests_that_cannot_complete_in_time() -> None:
     """The limit is the number of requests that complete in `WAIT_S_MAX`, but never below a minimum."""
-    overload = AdmissionController("n1", lambda: 1, MemoryBudget())
+    overload = AdmissionController("n1", MemoryBudget())
     for _ in range(IN_FLIGHT_LIMIT_MIN):
-        assert not overload.should_reject(0.0)
-        overload.begin()
-    assert overload.should_reject(0.01)
+        assert overload.admits("flow", 0, 0.0)
+        overload.direct.add("flow")
+    assert not overload.admits("flow", 0, 0.01)
     for number in range(int(20 * WINDOW * 10_000)):  # Complete 10,000 requests per second.
-        now = number / 10_000
-        overload.end()
-        overload.begin()
-        overload.should_reject(now)
-    assert not overload.should_reject(now)
-    overload.in_flight = int(WAIT_S_MAX * 9_000)
-    assert not overload.should_reject(now)
-    overload.in_flight = int(WAIT_S_MAX * 6_000)
-    assert overload.should_reject(now, is_flood=True)
-    overload.in_flight = int(WAIT_S_MAX * 11_000)
-    assert overload.should_reject(now)
+        overload.done += 1
+        overload.admits("flow", 0, number / 10_000)
+    assert overload.limit == pytest.approx(WAIT_S_MAX * 10_000, rel=0.01)
+
+
+def test_light_flow_is_admitted_while_the_limit_falls() -> None:
+    overload = AdmissionController("n1", MemoryBudget())
+    overload.admits("heavy", 0, 1.0)
+    overload.done = 10_000
+    assert overload.admits("heavy", 0, 1.0 + WINDOW)
+    overload.direct.add("heavy", overload.limit)
+    for window in range(2, 10):
+        now = 1.0 + window * WINDOW
+        assert (overload.admits("heavy", 0, now), overload.admits("light", 0, now)) == (False, True)
+    assert overload.limit == IN_FLIGHT_LIMIT_MIN

@@ -38,13 +38,13 @@ async def test_large_requests_above_the_budget_are_rejected_until_earlier_ones_e
     stub = cluster.stub(node)
     put = kv_pb2.PutRequest(key=b"k", value=bytes(MIB), consistency=kv_pb2.CONSISTENCY_STRONG)
     cluster.cut_off("n1")
-    admitted = [asyncio.ensure_future(stub.Put(put, timeout=0.5)) for _ in range(4)]
+    admitted = [asyncio.ensure_future(stub.Put(put, timeout=0.5)) for _ in range(5)]
     await cluster.until(lambda: cluster.node(node).kv.in_flight == len(admitted))
     with pytest.raises(grpc.RpcError, match=r"node\.memory_bytes"):
         await stub.Put(put, timeout=0.5)
     await stub.Get(kv_pb2.GetRequest(key=b"small", consistency=kv_pb2.CONSISTENCY_EVENTUAL), timeout=0.1)
     await asyncio.gather(*admitted, return_exceptions=True)
-    await cluster.until(lambda: cluster.node(node).kv.admission.has_memory_for(""), within=1.0)
+    await cluster.until(lambda: not cluster.node(node).kv.admission.large_bytes.total, within=1.0)
 
 
 @on_simulated_cluster(nodes=1)
@@ -61,8 +61,9 @@ async def test_reserves_for_unread_responses_end_at_the_budget(
 async def test_watches_are_limited_by_the_budget(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     watches = cluster.node("n1").serving.watches
     watches.check_limits(800, 0, "", is_resumed=False)
+    watches.count_watches(2_000, 0, "")
     with pytest.raises(Overloaded):
-        watches.check_limits(2_000, 0, "", is_resumed=True)
+        watches.check_limits(1, 0, "", is_resumed=True)
 
 
 async def fill_with_watches(kv: AsyncClient, stack: AsyncExitStack) -> list[AsyncWatch[Any]]:

@@ -121,15 +121,15 @@ async def test_only_the_get_of_a_locked_key_waits(nodes: InMemoryCluster) -> Non
 
 
 @on_in_memory_cluster
-async def test_shared_gets_stop_when_the_work_queue_has_no_room(nodes: InMemoryCluster) -> None:
+async def test_shared_gets_stop_when_the_scheduler_has_no_room(nodes: InMemoryCluster) -> None:
     keys = await written_keys(nodes, 0, 4)
     node = nodes.leader(0)
     get = Responses.get
     had_room: list[bool] = []
 
     def expensive_get(*arguments: Any) -> Any:
-        had_room.append(node.kv.services.work_queue.has_room)
-        node.kv.services.work_queue.charge(limits.REQUESTS_WORK_MAX)
+        had_room.append(node.kv.services.scheduler.has_room)
+        node.kv.services.scheduler.charge(limits.REQUESTS_WORK_MAX)
         return get(*arguments)
 
     with pytest.MonkeyPatch.context() as patch:

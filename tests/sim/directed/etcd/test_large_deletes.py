@@ -17,7 +17,7 @@ from kvnode.etcd import watch as etcd_watch
 from kvnode.membership.unsafe_recovery import force_new_cluster, read_survivor
 from kvnode.protocol.eventual.write import Write
 from kvnode.runtime.shard_gc import ShardGc
-from kvnode.runtime.work_queue import WorkQueue
+from kvnode.scheduling.scheduler import Scheduler
 from kvnode.shard.row_layout import DATA
 from kvnode.storage.wal import Wal
 from kvnode.types import Origin
@@ -204,15 +204,15 @@ async def test_list_of_a_lease_has_no_part_of_a_deletion_between_its_turns(
     monkeypatch.setattr(handlers, "LISTED_PER_TURN", 3)
     turns: list[str] = []
     has_changed: list[bool] = []
-    reserve = WorkQueue.reserve
+    reserve = Scheduler.reserve
 
-    async def pause_after_first_part(queue: WorkQueue, user: str, kind: str, work: int) -> None:
+    async def pause_after_first_part(queue: Scheduler, user: str, kind: str, work: int, *_: Any) -> None:
         turns.append(kind)
         while turns.count("leases") == 2 and not has_changed:
             await asyncio.sleep(0.01)
         await reserve(queue, user, kind, work)
 
-    monkeypatch.setattr(WorkQueue, "reserve", pause_after_first_part)
+    monkeypatch.setattr(Scheduler, "reserve", pause_after_first_part)
     listing = asyncio.ensure_future(etcd.call("LeaseTimeToLive", ID=7, keys=True))
     await cluster.until(lambda: turns.count("leases") == 2)
     await (etcd.call("LeaseRevoke", ID=7) if change == "revoke" else etcd.call("DeleteRange", **RANGE))
@@ -229,13 +229,13 @@ async def test_list_of_a_lease_that_has_waited_for_its_turn_names_the_revision_o
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     etcd = await filled(cluster)
-    reserve = WorkQueue.reserve
+    reserve = Scheduler.reserve
 
-    async def reserve_late(queue: WorkQueue, user: str, kind: str, work: int) -> None:
+    async def reserve_late(queue: Scheduler, user: str, kind: str, work: int, *_: Any) -> None:
         await asyncio.sleep(0.5 if kind == "leases" else 0)
         await reserve(queue, user, kind, work)
 
-    monkeypatch.setattr(WorkQueue, "reserve", reserve_late)
+    monkeypatch.setattr(Scheduler, "reserve", reserve_late)
     listing = asyncio.ensure_future(etcd.call("LeaseTimeToLive", ID=7, keys=True))
     await asyncio.sleep(0.2)
     revision = await etcd.put(b"new", lease=7)
@@ -499,10 +499,10 @@ async def test_stalled_watchers_of_one_user_do_not_end_those_of_another(
         each.close()
 
 
-@pytest.mark.parametrize("limit", ["size", pytest.param("time", marks=pytest.mark.interpreted)])
+@pytest.mark.interpreted
 @on_simulated_cluster(nodes=4)
 async def test_watch_that_cannot_be_relayed_is_told_to_list_again(
-    cluster: SimulatedCluster, kv: AsyncClient, steps: Steps, monkeypatch: pytest.MonkeyPatch, limit: str
+    cluster: SimulatedCluster, kv: AsyncClient, steps: Steps, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The watch of a key outside the deleted range need not read the revision, and continues."""
     remote = await filled(cluster, without_replica(cluster))
@@ -510,17 +510,14 @@ async def test_watch_that_cannot_be_relayed_is_told_to_list_again(
     other = await watch_of(remote, key=b"other")
     delete = await steps.begin(cluster, remote.call("DeleteRange", **RANGE))
     await asyncio.sleep(handlers.CHANGES_WAIT)
-    if limit == "size":
-        monkeypatch.setattr(handlers, "ENVELOPE_SIZE_BYTES", limits.forwarded_response_size_bytes_max() - 200)
-    else:
-        run = WorkQueue.run
+    run = Scheduler.run
 
-        async def run_slowly(queue: WorkQueue, user: str, kind: str, work: Any) -> Any:
-            await asyncio.sleep(limits.REQUEST_TIMEOUT_S_DEFAULT / 9 if kind == "changes" else 0)
-            return await run(queue, user, kind, work)
+    async def run_slowly(queue: Scheduler, flow: str, kind: str, *arguments: Any) -> Any:
+        await asyncio.sleep(limits.REQUEST_TIMEOUT_S_DEFAULT / 9 if kind == "changes" else 0)
+        return await run(queue, flow, kind, *arguments)
 
-        monkeypatch.setattr(WorkQueue, "run", run_slowly)
-        monkeypatch.setattr(handlers, "CHANGES_READ_AGAIN_MAX", 10)
+    monkeypatch.setattr(Scheduler, "run", run_slowly)
+    monkeypatch.setattr(handlers, "CHANGES_READ_AGAIN_MAX", 10)
     steps.is_paused = False
     await delete
     response = await watch.next()

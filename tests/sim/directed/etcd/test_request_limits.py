@@ -197,7 +197,7 @@ async def test_grants_in_flight_count_against_the_lease_limit(
 async def test_user_who_takes_all_leases_leaves_a_reserve_for_another(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
-    """Invariant 21. Without a lease, the other user could not take any lock in the shard."""
+    """Invariant 39. Without a lease, the other user could not take any lock in the shard."""
     monkeypatch.setattr(limits, "LEASES_PER_SHARD_MAX", 32)
     await create(cluster)
     greedy, modest = await add_users(cluster, write=[PREFIX])
@@ -219,7 +219,8 @@ async def test_user_who_takes_all_leases_leaves_a_reserve_for_another(
         outcomes = await asyncio.gather(*(grant(user) for _ in range(40)), return_exceptions=True)
         return sum(not isinstance(outcome, Exception) for outcome in outcomes)
 
-    assert [await granted(user) for user in (greedy, greedy, modest, modest)] == [32, 0, 2, 0]
+    assert [await granted(user) for user in (greedy, greedy, modest, modest)] == [32, 0, 4, 0]
     await asyncio.sleep(90)
-    assert [await granted(user) for user in (modest, greedy)] == [32, 2]
-    assert await granted({"metadata": [], "timeout": 5}) == 2, "callers without a user share a reserve"
+    anonymous: dict[str, Any] = {"metadata": [], "timeout": 5}
+    counts = [await granted(user) for user in (modest, anonymous)]
+    assert counts == [32, 4], "callers without a user get the reserve too"

@@ -105,7 +105,7 @@ async def test_renewals_are_batched_and_bypass_full_queues(
     leases = [kv.lease(6) for _ in range(200)]
     await asyncio.gather(*(lease.id_for("k") for lease in leases))
     monkeypatch.setattr(limits, "PROPOSALS_PER_SHARD_MAX", 0)
-    cluster.node("n1").kv.admission.in_flight = 1 << 30
+    cluster.node("n1").kv.admission.direct.add("other", 1 << 30)
     monkeypatch.setattr(kv._context.executor.limiter, "acquire", lambda _: cluster.loop.create_future())
     before = cluster.node("n1").replicas[0].applied
     await asyncio.sleep(20)

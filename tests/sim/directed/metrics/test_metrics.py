@@ -37,6 +37,8 @@ LABELS = {
         "locks",
         "eventual",
         "eventual_bytes",
+        "requests",
+        "writes",
         "forwards",
         "leader",
         "transactions",

@@ -1,4 +1,4 @@
-"""Tests transactions that exceed the shards' limits on prepared transactions (invariants 15 and 21)."""
+"""Tests transactions that exceed the shards' limits on prepared transactions (invariant 15)."""
 
 from __future__ import annotations
 

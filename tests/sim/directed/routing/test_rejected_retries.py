@@ -36,7 +36,7 @@ async def test_overloaded_coordinator_does_not_deny_an_acknowledged_transaction(
 
 
 @on_simulated_cluster(shards=2)
-async def test_stored_result_is_sent_although_it_has_to_wait_in_the_work_queue(
+async def test_stored_result_is_sent_although_it_has_to_wait_in_the_scheduler(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name = kv_pb2.RequestId(session=bytes(16), sequence=1, started=cluster.node("n1").core.clock.now())

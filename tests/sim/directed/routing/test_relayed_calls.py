@@ -318,11 +318,11 @@ async def test_cancelled_forwarded_put_frees_its_place_in_the_lock_queue(nodes: 
     assert locks.claims.try_claim(leader.replicas[0], Locks(writes=(key,)), holder)
     call = asyncio.ensure_future(serve(entry.kv, kv_pb2.PutRequest(key=key), 20))
     await nodes.until(lambda: locks.waiting(0) == 1)
-    assert (locks.waited_for(0), leader.kv.in_flight, leader.kv.admission.parked) == ({key: 1}, 1, 1)
+    assert (locks.waited_for(0), leader.kv.in_flight, leader.kv.admission.parked.total) == ({key: 1}, 1, 1)
     call.cancel()
     async with asyncio.timeout(0.1):
         await nodes.until(lambda: locks.waiting(0) == 0)
-    assert (locks.waited_for(0), leader.kv.in_flight, leader.kv.admission.parked) == ({}, 0, 0)
+    assert (locks.waited_for(0), leader.kv.in_flight, leader.kv.admission.parked.total) == ({}, 0, 0)
     assert entry.kv.in_flight == entry.kv.services.forwarder.in_flight == 0
     locks.claims.release(leader.replicas[0], holder)
     await asyncio.sleep(0.1)

@@ -12,19 +12,13 @@ import pytest
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, Put
 from kvcommon.hashing import shard_of
-from kvnode import is_compiled, limits, rules
-from kvnode.api import large_requests
-from kvnode.api.methods import METHODS
+from kvnode import limits, rules
 from kvnode.codec.messages import KeyspaceChanges, KeyspaceRequest
 from kvnode.etcd import encoding, handlers
-from kvnode.memory_budget import MemoryBudget
-from kvnode.observability.rpc import headers_of
 from kvnode.runtime import flusher
-from kvnode.runtime.call import Call
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.decisions import withhold_decisions
 from tests.sim.directed.etcd.caller import ALL, PREFIX, Caller, EtcdError, create, shard_in
-from tests.sim.directed.steps import outcome
 from tests.sim.workloads.txn import spread
 from tests.support.keyspaces import put_op, range_op
 
@@ -151,44 +145,17 @@ async def test_concurrent_large_etcd_transactions_all_succeed(
     assert sorted(response.header.revision for response in responses) == list(range(2, 14))
 
 
-@on_simulated_cluster(nodes=1)
-async def test_flood_of_large_etcd_transactions_is_refused_but_leaves_room_for_another_keyspace(
-    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A node decodes and validates up to the ceilings, even for a keyspace with the default limits."""
-    monkeypatch.setattr(large_requests, "WAITING_SIZE_BYTES_MAX", 4 * large_requests.COUNTED_SIZE_BYTES_MIN)
-    etcd = await create(cluster)
-    other = Caller(cluster, keyspace="other")
-    await other.change(create={})
-    large = [put_op(b"k", b"")] * 600
-    usual = [put_op(b"%03d" % number) for number in range(128)]
-    ended: list[str] = []
-
-    async def call(caller: Caller, name: str) -> None:
-        with pytest.raises(EtcdError, match="too many") as raised:
-            await caller.call("Txn", success=large)
-        ended.append("refused" if "requests" in str(raised.value) else name)
-
-    await asyncio.gather(
-        *(call(etcd, "flood") for _ in range(7)),
-        call(other, "other"),
-        etcd.call("Txn", compare=[{"key": b"x"}] * 128, success=usual, failure=usual),
-    )
-    assert ended.count("refused") == 2
-    assert [name for name in ended if name != "refused"] == ["flood"] * 2 + ["other"] + ["flood"] * 3
-
-
 async def iterations_with_work(cluster: SimulatedCluster, calls: Awaitable[Any]) -> int:
     """Return the number of iterations in which n1 has used up its budget for waiting requests."""
-    queue = cluster.node("n1").kv.services.work_queue
-    resume_next = queue._resume_next
+    queue = cluster.node("n1").kv.services.scheduler
+    resume_next = queue._on_iteration
     full = []
 
     def resume_and_count() -> None:
         resume_next()
         full.append(not queue.has_room)
 
-    queue._next_turn._callback = resume_and_count
+    queue._on_iteration = resume_and_count  # type: ignore[method-assign]
     await calls
     return sum(full)
 
@@ -230,128 +197,3 @@ async def test_requests_for_a_large_revision_take_turns(cluster: SimulatedCluste
     calls = asyncio.gather(*(etcd.request(KeyspaceRequest(changes=changes)) for _ in range(10)))
     assert await iterations_with_work(cluster, calls) >= 9
     assert {response.changes.events[0].kv.value for response in calls.result()} == {VALUE}
-
-
-@pytest.mark.parametrize(("method", "size"), [("Batch", 600), ("Batch", 50), ("Txn", 128)])
-@on_simulated_cluster(nodes=1)
-async def test_native_requests_with_many_operations_take_turns(
-    cluster: SimulatedCluster, kv: AsyncClient, method: str, size: int
-) -> None:
-    """Sixty large batches that started together left a real cluster without leaders."""
-    service = cluster.node("n1").kv
-    puts: list[Any] = [{"put": {"key": b"%d" % number}} for number in range(size)]
-    request = kv_pb2.BatchRequest(operations=puts) if method == "Batch" else kv_pb2.TxnRequest(then=puts)
-    served = next(each for each in METHODS if each.name == method)
-    message = request.SerializeToString()
-    started: list[str] = []
-    for sender in ["flood"] * 40 + ["other"]:
-        if service.may_parse(served, message):
-            started.append(sender)
-        else:
-            call = Call(headers_of(()), sender, None)
-            service.wait_for_turn(served, call, sender, message, partial(started.append, sender))
-    per_iteration = len(started)
-    assert 512 <= per_iteration * size < 512 + size
-    assert service.may_parse(served, kv_pb2.BatchRequest(operations=puts[:16]).SerializeToString())
-    await asyncio.sleep(0)
-    assert len(started) <= 2 * per_iteration
-    await cluster.until(lambda: len(started) == 41)
-    assert started.index("other") == per_iteration + 1
-
-
-@on_simulated_cluster()
-async def test_blocked_batches_fill_the_window_only_briefly(
-    cluster: SimulatedCluster, kv: AsyncClient
-) -> None:
-    name = cluster.leader().name
-    cluster.cut_off(name)
-    batch = kv_pb2.BatchRequest(operations=[{"get": {"key": b"k"}}] * 1_000)
-    calls = asyncio.gather(*(cluster.stub(name).Batch(batch, timeout=20) for _ in range(4)))
-    for running in (2, 4):
-        await asyncio.sleep(0.2)
-        assert cluster.node(name).kv.in_flight == running
-    cluster.network.heal()
-    await calls
-    assert not cluster.node(name).kv.large_requests._batches
-
-
-class Batches:
-    """Passes batches through a queue of large requests, and records their senders as they start."""
-
-    def __init__(self, cluster: SimulatedCluster) -> None:
-        self._loop = asyncio.get_running_loop()
-        self._queue = cluster.node("n1").kv.large_requests
-        self.started: list[str] = []
-
-    def send(self, sender: str, count: int, operations: int, duration: float) -> None:
-        def start(call: Call) -> None:
-            self.started.append(sender)
-            self._queue.on_batch_started(call)
-            self._loop.call_later(duration, self._queue.on_batch_ended, call)
-
-        for _ in range(count):
-            call = Call(headers_of(()), sender, None)
-            assert self._queue.add(sender, call, operations, 1, partial(start, call))
-
-
-@on_simulated_cluster(nodes=1)
-async def test_blocked_batches_leave_a_reserve_for_another_sender(
-    cluster: SimulatedCluster, kv: AsyncClient
-) -> None:
-    """Invariant 21: without a reserve, the other sender started seven batches per second."""
-    batches = Batches(cluster)
-    batches.send("blocked", count=4, operations=1_000, duration=1)
-    batches.send("other", count=50, operations=40, duration=0.002)
-    await asyncio.sleep(0.2)
-    assert (batches.started.count("blocked"), batches.started.count("other")) == (2, 50)
-
-
-@pytest.mark.parametrize(("senders", "reserves"), [(1, 1), (10, 2)])
-@on_simulated_cluster(nodes=1)
-async def test_reserves_for_batches_are_bounded(
-    cluster: SimulatedCluster, kv: AsyncClient, senders: int, reserves: int
-) -> None:
-    batches = Batches(cluster)
-    for sender in range(senders):
-        batches.send(str(sender), count=10 // senders, operations=500, duration=1)
-    await asyncio.sleep(0.2)
-    assert len(batches.started) == 4 + reserves
-
-
-@on_simulated_cluster(nodes=1)
-async def test_reserves_do_not_starve_the_largest_batches(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-    batches = Batches(cluster)
-    for sender in range(6):
-        batches.send(str(sender), count=20, operations=500, duration=0.02 + sender / 1_000)
-    batches.send("largest", count=3, operations=1_000, duration=0.02)
-    await asyncio.sleep(0.15)
-    assert batches.started.count("largest") == 3
-
-
-@pytest.mark.interpreted
-@on_simulated_cluster(nodes=1)
-async def test_batch_is_refused_if_the_node_is_overloaded_at_its_turn(
-    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    Batches(cluster).send("blocked", count=2, operations=1_000, duration=0.2)
-    batch = kv_pb2.BatchRequest(operations=[{"put": {"key": b"k"}}] * 1_000)
-    call = asyncio.ensure_future(outcome(cluster.stub("n1").Batch(batch, timeout=5)))
-    await asyncio.sleep(0.1)
-    with monkeypatch.context() as patch:
-        patch.setattr(type(cluster.node("n1").kv.admission), "should_reject", lambda *_, **__: True)
-        assert await call == "OVERLOADED"
-    assert await kv.get("k") is None
-
-
-@on_simulated_cluster(nodes=1)
-async def test_only_the_pure_build_uses_the_smaller_window(
-    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(large_requests, "WINDOW_OPERATIONS_INTERPRETED", 1_000)
-    cluster.node("n1").kv.large_requests = large_requests.LargeRequests(
-        asyncio.get_running_loop(), MemoryBudget()
-    )
-    batches = Batches(cluster)
-    batches.send("flood", count=3, operations=1_000, duration=1)
-    await asyncio.sleep(0.2)
-    assert len(batches.started) == (2 if is_compiled() else 1)

@@ -34,7 +34,7 @@ async def put_until_overloaded(cluster: SimulatedCluster, key: bytes) -> int:
 
 @pytest.mark.parametrize(
     ("limit", "size", "queue"),
-    [("PENDING_EVENTUAL_MAX", 12, "eventual"), ("PENDING_EVENTUAL_SIZE_BYTES_MAX", 12_000, "eventual_bytes")],
+    [("PENDING_EVENTUAL_MAX", 12, "eventual"), ("PENDING_EVENTUAL_SIZE_BYTES_MAX", 13_000, "eventual_bytes")],
 )
 @on_simulated_cluster(shards=3)
 async def test_backlog_of_a_node_is_limited_and_each_shard_keeps_its_share(
@@ -45,12 +45,13 @@ async def test_backlog_of_a_node_is_limited_and_each_shard_keeps_its_share(
     size: int,
     queue: str,
 ) -> None:
+    """The first shard stops below the limit, because the rest is the reserve for other flows."""
     monkeypatch.setattr(limits, limit, size)
     keys = spread(b"k", 3, 3)
     replicas = cluster.node("n3").replicas.values()
     for _ in range(2):
         cluster.cut_off("n3")
-        assert [await put_until_overloaded(cluster, key) for key in keys] == [12, 4, 4]
+        assert [await put_until_overloaded(cluster, key) for key in keys] == [11, 4, 4]
         shown = exposed(metrics_of(cluster.node("n3")).read())
         assert 1 < value(shown, "kvnode_queue_fill_ratio", queue=queue) < 2
         cluster.network.heal()

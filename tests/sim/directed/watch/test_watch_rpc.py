@@ -37,7 +37,7 @@ def count_calls(monkeypatch: pytest.MonkeyPatch, method: str) -> list[object]:
 async def test_event_for_many_watches_is_encoded_once_and_sent_over_several_loop_iterations(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The filters of watches on other keys are not evaluated (invariant 21)."""
+    """The filters of watches on other keys are not evaluated (invariant 40)."""
     watches = cluster.node("n1").serving.watches
     calls = [cluster.stub("n1").Watch() for _ in range(400)]
     for number, call in enumerate(calls):
@@ -137,7 +137,7 @@ async def test_resume_token_of_another_history_fails_without_waiting(
 async def test_watch_beyond_a_limit_is_rejected_until_another_stops(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
-    """The rejection does not close the stream (invariant 21)."""
+    """The rejection does not close the stream (invariant 40)."""
     monkeypatch.setattr(limits, limit, 1)
     call = cluster.stub("n1").Watch()
     await begin(call, watch=1, start=b"a")
@@ -185,7 +185,7 @@ async def test_snapshot_of_a_removed_replica_is_not_reported_as_complete(
 async def test_large_requests_take_bounded_memory_and_time(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The node does not echo unknown origins, and counts stored requests against a limit (invariant 21)."""
+    """The node does not echo unknown origins, and counts stored requests against a limit (invariant 40)."""
     origins = [{"node": f"x{number}", "sequence": 1} for number in range(500)]
     token = kv_pb2.SessionToken(positions=[{"revision": 1, "origins": origins}]).SerializeToString()
     monkeypatch.setattr(limits, "WATCH_REQUESTS_SIZE_BYTES_MAX", len(token))
@@ -203,7 +203,7 @@ async def test_large_requests_take_bounded_memory_and_time(
 async def test_large_entry_is_not_matched_against_every_filter_when_applied(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each watch filters events only when it is served, which requires credit (invariant 21)."""
+    """Each watch filters events only when it is served, which requires credit (invariant 40)."""
     call = cluster.stub("n1").Watch()
     for number in range(1, 6):
         await begin(call, watch=number, not_writer=number, credit=1)

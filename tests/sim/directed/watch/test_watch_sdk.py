@@ -163,7 +163,7 @@ async def test_unread_watch_does_not_block_other_watches(
 async def test_slowly_read_snapshot_keeps_the_event_buffer_bounded(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The event buffer may grow to twice its limit (invariant 21).
+    """The event buffer may grow to twice its limit (invariant 40).
 
     Then the snapshot restarts, but only if one of its own keys has changed.
     """

@@ -1,0 +1,118 @@
+"""A queue in which the flow that has had the least service goes next.
+
+This is start-time fair queuing (Goyal, Vin and Cheng, SIGCOMM 1996, section 2), which needs the cost of a job
+only after the job has run.
+
+Invariant: a flow without waiting jobs starts at the current virtual time. Its next job therefore waits for at
+most one job of each other flow, unless its own earlier jobs have had more than their share.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from heapq import heappop, heappush
+from typing import Final
+
+from kvnode.observability.stages import UNTIMED, Timeline
+
+_IDLE_FLOWS_KEPT: Final = 64
+
+
+class Job:
+    """A call that waits for its turn. Its request's timeline is in the stage `stage` meanwhile."""
+
+    def __init__(self, flow: str, call: Callable[[], None], timeline: Timeline, stage: str) -> None:
+        self.flow = flow
+        self._call: Callable[[], None] | None = call
+        self._timeline = timeline
+        self._stage = stage
+        self._interrupted = timeline.current
+        timeline.enter(stage)
+
+    def cancel(self) -> None:
+        """Drop the call and all that it refers to. The job may stay in its queue for long."""
+        self._call = None
+        self._timeline = UNTIMED
+
+    def run(self) -> None:
+        """Return to the stage that the wait has interrupted, unless the request has ended, and call."""
+        call = self._call
+        if call is not None:
+            self._call = None
+            if self._timeline.current == self._stage:
+                self._timeline.enter(self._interrupted)
+            call()
+
+
+class _Flow:
+    def __init__(self) -> None:
+        self.used = 0
+        """The virtual time at which the flow's next job starts."""
+        self.lanes: dict[str, deque[Job]] = {}
+
+
+class FairQueue:
+    """The waiting jobs of all flows. A flow's jobs of one kind keep their order, and its kinds take turns."""
+
+    def __init__(self) -> None:
+        self.length = 0
+        self._flows: dict[str, _Flow] = {}
+        self._waiting: list[tuple[int, int, str]] = []
+        """A heap with one item for each flow that has jobs. An item's time may be behind that of its flow."""
+        self._now = 0
+        self._pushes = 0
+        self._prune_at = _IDLE_FLOWS_KEPT
+
+    def push(self, kind: str, job: Job) -> None:
+        """Add a job behind those of the same flow and kind."""
+        flow = self._flows.get(job.flow)
+        if flow is None:
+            if len(self._flows) >= self._prune_at:
+                self._prune()
+            flow = self._flows[job.flow] = _Flow()
+        if not flow.lanes:
+            flow.used = max(flow.used, self._now)
+            self._enlist(job.flow, flow)
+        lane = flow.lanes.get(kind)
+        if lane is None:
+            lane = flow.lanes[kind] = deque()
+        lane.append(job)
+        self.length += 1
+
+    def pop(self) -> Job:
+        """Remove and return the next job. The queue must not be empty."""
+        while True:
+            start, _, name = heappop(self._waiting)
+            flow = self._flows[name]
+            if start == flow.used or not self._waiting or flow.used < self._waiting[0][0]:
+                break
+            self._enlist(name, flow)
+        self._now = flow.used
+        kind = next(iter(flow.lanes))
+        lane = flow.lanes.pop(kind)
+        job = lane.popleft()
+        if lane:
+            flow.lanes[kind] = lane
+        if flow.lanes:
+            self._enlist(name, flow)
+        self.length -= 1
+        if not self.length:
+            self._flows.clear()
+        return job
+
+    def charge(self, name: str, cost: int) -> None:
+        """Count the service that a flow has had. Service without contention does not count."""
+        flow = self._flows.get(name)
+        if flow is not None:
+            flow.used += cost
+
+    def _enlist(self, name: str, flow: _Flow) -> None:
+        self._pushes += 1
+        heappush(self._waiting, (flow.used, self._pushes, name))
+
+    def _prune(self) -> None:
+        self._flows = {
+            name: flow for name, flow in self._flows.items() if flow.lanes or flow.used > self._now
+        }
+        self._prune_at = _IDLE_FLOWS_KEPT + 2 * len(self._flows)

@@ -1,0 +1,247 @@
+"""Tests that a flow that overloads the cluster hardly delays another (invariant 38).
+
+Work takes virtual time here, so the bounds do not depend on the machine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from typing import Any
+
+import grpc
+import pytest
+
+from kvapi.v1 import kv_pb2, kv_pb2_grpc
+from kvclient import AsyncClient
+from kvnode import limits
+from kvnode.api import admission
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.directed.etcd.caller import Caller, create
+from tests.sim.directed.kvclient.test_independence import key_in, repeating
+from tests.sim.directed.steps import outcome
+from tests.sim.workloads.revocation import Admin
+from tests.support.node_services import serve
+
+UNIT_S = 2e-6
+TURN_S = limits.TURN_WORK * UNIT_S
+PUT = kv_pb2.PutRequest(key=b"light", value=b"v")
+PUTS: list[Any] = [{"put": {"key": b"heavy/%d" % number}} for number in range(32)]
+EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
+HEAVY: dict[str, tuple[str, Any, int]] = {
+    "puts": ("Put", kv_pb2.PutRequest(key=b"heavy/0"), 1_200),
+    "batches": ("Batch", kv_pb2.BatchRequest(operations=PUTS), 600),
+    "transactions": ("Txn", kv_pb2.TxnRequest(then=PUTS[:16]), 600),
+    "ranges": ("Range", kv_pb2.RangeRequest(prefix=b"heavy/"), 1_200),
+    "eventual writes": ("Put", kv_pb2.PutRequest(key=b"heavy/0", consistency=EVENTUAL), 1_200),
+}
+"""The method, the request and the calls in flight. Each backlog is at least 30 turns of work."""
+
+
+def stub_of(cluster: SimulatedCluster, node: str, client: str) -> Any:
+    return kv_pb2_grpc.KVStub(Admin(cluster).channel(node, client))
+
+
+@asynccontextmanager
+async def flooding(call: Callable[[], Awaitable[Any]], callers: int) -> AsyncIterator[Counter[str]]:
+    """Keep calls in flight, and count their outcomes."""
+    outcomes = Counter[str]()
+
+    async def once() -> None:
+        ended = await outcome(call())
+        outcomes[ended] += 1
+        await asyncio.sleep(0 if ended == "OK" else 0.05)
+
+    async with repeating(once, callers):
+        yield outcomes
+
+
+async def slowest_s(cluster: SimulatedCluster, stub: Any, count: int = 4) -> float:
+    durations = []
+    for _ in range(count):
+        began = cluster.loop.time()
+        await stub.Put(PUT, timeout=5)
+        durations.append(cluster.loop.time() - began)
+    return max(durations)
+
+
+@pytest.mark.parametrize("node", ["n1", "n2"], ids=["leader", "follower"])
+@pytest.mark.parametrize("heavy", HEAVY)
+@on_simulated_cluster(work_unit_s=UNIT_S)
+async def test_light_flow_waits_for_a_few_turns_and_not_for_the_backlog(
+    cluster: SimulatedCluster, kv: AsyncClient, heavy: str, node: str
+) -> None:
+    """A put passes through the event loops several times, and waits for one turn at most each time."""
+    await cluster.stub("n1").Batch(kv_pb2.BatchRequest(operations=PUTS), timeout=5)
+    method, request, callers = HEAVY[heavy]
+    call = getattr(stub_of(cluster, node, "heavy"), method)
+    async with flooding(lambda: call(request, timeout=5), callers) as outcomes:
+        await cluster.until(lambda: outcomes["OK"] > 0)
+        assert await slowest_s(cluster, stub_of(cluster, node, "light")) < 25 * TURN_S
+
+
+@on_simulated_cluster(nodes=1, work_unit_s=UNIT_S)
+async def test_user_is_one_flow_on_all_its_connections(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    admin = Admin(cluster)
+    many, one = [(await admin.add_user(user, write=[b""])).metadata for user in ("many", "one")]
+    stubs = itertools.cycle([stub_of(cluster, "n1", f"many{number}") for number in range(8)])
+    stub = stub_of(cluster, "n1", "one")
+    async with (
+        flooding(lambda: next(stubs).Put(PUT, metadata=many, timeout=5), 700) as first,
+        flooding(lambda: stub.Put(PUT, metadata=one, timeout=5), 200) as second,
+    ):
+        await cluster.until(lambda: first["OK"] + second["OK"] > 2_000)
+        assert 0.4 < second["OK"] / (first["OK"] + second["OK"]) < 0.6
+
+
+@on_simulated_cluster(shards=2)
+async def test_nodes_that_wait_for_each_other_do_not_deadlock(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each node has one seat and one start per turn, and all its requests need the other node's shard."""
+    await cluster.transfer(1, "n2")
+    monkeypatch.setattr(limits, "WRITE_SEATS", 1)
+    monkeypatch.setattr(limits, "TURN_WORK", 60)
+    calls = []
+    for number in range(30):
+        for node, other in (("n1", 1), ("n2", 0)):
+            stub = cluster.stub(node)
+            keys = [f"{key_in(shard, 2)}{node}{number}".encode() for shard in (1 - other, other)]
+            calls.append(
+                stub.Txn(kv_pb2.TxnRequest(then=[{"put": {"key": key}} for key in keys]), timeout=0.9)
+            )
+            calls.append(stub.Put(kv_pb2.PutRequest(key=keys[1] + b"put"), timeout=0.9))
+    assert set(await asyncio.gather(*map(outcome, calls))) == {"OK"}
+
+
+@on_simulated_cluster(nodes=1)
+async def test_flows_share_a_throttled_disk(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """Without seats, the light put would wait for the longest delay of the throttle, which is 0.75 s."""
+    node = cluster.node("n1")
+    node.storage.flusher._limit_writes = lambda: None  # type: ignore[method-assign]
+    node.storage.driver.throttle.bytes_per_s = 300_000
+    stub = stub_of(cluster, "n1", "heavy")
+    async with flooding(lambda: stub.Put(PUT, timeout=5), 1_000):
+        await asyncio.sleep(1)
+        assert await slowest_s(cluster, stub_of(cluster, "n1", "light")) < 0.45
+        assert node.storage.scheduler.writes.length
+
+
+@on_simulated_cluster(nodes=1, work_unit_s=2 * UNIT_S)
+async def test_wait_in_the_queue_is_a_stage_and_ends_with_a_definite_error(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    stub = cluster.stub("n1")
+    batch = kv_pb2.BatchRequest(operations=PUTS)
+    backlog = asyncio.gather(*(stub.Batch(batch, timeout=20) for _ in range(500)))
+    await asyncio.sleep(0.05)
+    began = cluster.loop.time()
+    last = stub.Batch(batch, timeout=20, metadata=[("x-kvnode-timing", "1")])
+    with pytest.raises(grpc.RpcError, match="expired in the queue of n1"):
+        await stub.Batch(kv_pb2.BatchRequest(operations=[{"put": PUT}]), timeout=0.9)
+    await asyncio.gather(backlog, last)
+    stages = dict(
+        each.split(";dur=") for each in dict(await last.trailing_metadata())["x-kvnode-timing"].split(", ")
+    )
+    assert float(stages["queue"]) > 0.7 * (cluster.loop.time() - began) * 1_000
+    assert await kv.get(PUT.key) is None
+
+
+@on_simulated_cluster(nodes=1, work_unit_s=10 * UNIT_S)
+async def test_request_is_authorized_by_the_rules_at_its_turn(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    admin = Admin(cluster)
+    token = await admin.add_user("ann", write=[b""])
+    metadata = token.metadata
+    stub = cluster.stub("n1")
+    batch = kv_pb2.BatchRequest(operations=PUTS)
+    backlog = asyncio.gather(*(outcome(stub.Batch(batch, metadata=metadata, timeout=20)) for _ in range(100)))
+    await asyncio.sleep(0.05)
+    last = outcome(stub.Batch(kv_pb2.BatchRequest(operations=[{"put": PUT}]), metadata=metadata, timeout=20))
+    ended, _ = await asyncio.gather(last, admin.change(revoke_token=token.id))
+    await backlog
+    assert ended == "UNAUTHENTICATED"
+    assert await kv.get(PUT.key) is None
+
+
+@on_simulated_cluster()
+async def test_forwarded_requests_are_not_limited_a_second_time(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One batch forwards more writes than the leader admits from clients, and they keep their order."""
+    monkeypatch.setattr(admission, "IN_FLIGHT_LIMIT_MIN", 8)
+    monkeypatch.setattr(admission, "WAIT_S_MAX", 0.0)
+    operations: list[Any] = [{"put": {"key": b"k"}}, {"put": {"key": b"k"}}, {"delete": {"key": b"k"}}] * 100
+    response = await cluster.stub("n2").Batch(kv_pb2.BatchRequest(operations=operations), timeout=5)
+    revisions = [result.put.revision or result.delete.revision for result in response.results]
+    assert revisions == list(range(revisions[0], revisions[0] + 300))
+
+
+@on_simulated_cluster()
+async def test_flow_keeps_room_for_eventual_writes_while_another_fills_the_backlog(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    cluster.cut_off("n2")
+    cluster.node("n2").replicas[0].pending_writes.held_max = 90
+
+    async def accepted(flow: str, count: int) -> int:
+        stub = stub_of(cluster, "n2", flow)
+        puts = [kv_pb2.PutRequest(key_text=f"{flow}{at}", consistency=EVENTUAL) for at in range(count)]
+        return [await outcome(stub.Put(put, timeout=5)) for put in puts].count("OK")
+
+    assert [await accepted("heavy", 100), await accepted("light", 100)] == [80, 10]
+
+
+@on_simulated_cluster(nodes=4)
+async def test_node_without_a_replica_returns_a_response_of_several_parts(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The response is larger than a message between nodes may be."""
+    etcd = await create(cluster)
+    for number in range(20):
+        await etcd.put(b"%02d" % number, bytes([number]) * 1_400_000)
+    responses = await asyncio.gather(*(Caller(cluster, name).list() for name in cluster.nodes))
+    assert responses[0].ByteSize() > limits.PEER_MESSAGE_SIZE_BYTES_MAX
+    assert all(response.kvs == responses[0].kvs for response in responses)
+
+
+@on_simulated_cluster(nodes=4)
+async def test_forwarded_large_reads_that_find_no_room_wait_for_their_whole_size(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """With less, their claims would fill the memory, and none of them could grow."""
+    etcd = await create(cluster)
+    for number in range(10):
+        await etcd.put(b"%d" % number, bytes(1_400_000))
+    remote = Caller(cluster, next(name for name in cluster.nodes if not cluster.node(name).replicas))
+    responses = await asyncio.gather(*(remote.list() for _ in range(8)))
+    assert [len(response.kvs) for response in responses] == [10] * 8
+
+
+@on_simulated_cluster(nodes=1)
+async def test_renewals_do_not_use_up_the_turns(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    stub = cluster.stub("n1")
+    lease = (await stub.Grant(kv_pb2.GrantRequest(key=b"k", ttl_ms=60_000), timeout=5)).lease
+    scheduler = cluster.node("n1").storage.scheduler
+    service = cluster.node("n1").kv
+    renewals = asyncio.gather(*(serve(service, kv_pb2.RenewRequest(leases=[lease])) for _ in range(200)))
+    await asyncio.sleep(0)
+    assert scheduler.may_start()
+    await renewals
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster(nodes=1)
+async def test_writes_that_expire_while_they_wait_for_seats_are_freed(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    scheduler = cluster.node("n1").storage.scheduler
+    scheduler.take_seats(100 * limits.WRITE_SEATS)
+    put = kv_pb2.PutRequest(key=b"k", value=bytes(1_000))
+    with pytest.raises(grpc.RpcError, match="the disk of n1 was busy; nothing was stored"):
+        await cluster.stub("n1").Put(put, timeout=0.2)
+    assert scheduler.writes.pop()._call is None
