@@ -55,6 +55,7 @@ from kvclient.errors import (
 from kvclient.expressions import Compare, Delete, Expire, Get, Increment, Key, Operation, Put, Range
 from kvclient.types import (
     Consistency,
+    DeleteCount,
     DeleteResult,
     Duration,
     GetResult,
@@ -158,6 +159,7 @@ __all__ = [
     "DataLoss",
     "DeadlineExceeded",
     "Delete",
+    "DeleteCount",
     "DeleteResult",
     "DeliveryLatency",
     "Duration",

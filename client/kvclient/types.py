@@ -273,6 +273,31 @@ class DeleteResult:
         return self.found is not False
 
 
+class DeleteCount(int):
+    """The number of keys that `delete_many` or `delete_prefix` has deleted. It is an ordinary integer.
+
+    A strong deletion counts the keys that it has removed from the log, which a watch reports as deleted. An
+    eventual deletion counts the keys for which it has sent a delete.
+
+    Attributes:
+        exact: False if the number of keys that the client could read before may differ. That is so after an
+            eventual deletion, and after a strong one that has also replaced pending eventual writes of its
+            client or session, for example on a failed node. All the keys are deleted in either case.
+    """
+
+    exact: bool
+
+    def __new__(cls, count: int, exact: bool = True) -> DeleteCount:  # noqa: D102
+        self = super().__new__(cls, count)
+        self.exact = exact
+        return self
+
+    def __repr__(self) -> str:
+        return str(self) if self.exact else f"DeleteCount({self}, exact=False)"
+
+    __str__ = int.__repr__
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IncrementResult(Generic[_Sum]):
     """The result of an increment. It is true if the increment was applied.

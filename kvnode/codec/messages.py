@@ -4169,14 +4169,20 @@ class DeletePrefixRequest(protobuf.Message):
 class DeletePrefixResponse(protobuf.Message):
     """The message `kvapi.v1.DeletePrefixResponse`."""
 
-    __slots__ = ("deleted", "next_page_token", "served")
+    __slots__ = ("deleted", "inexact", "next_page_token", "served")
     SERVED_FIELD: Final = 15
 
     def __init__(
-        self, *, deleted: int = 0, next_page_token: bytes = b"", served: Served | None = None
+        self,
+        *,
+        deleted: int = 0,
+        next_page_token: bytes = b"",
+        inexact: bool = False,
+        served: Served | None = None,
     ) -> None:
         self.deleted = deleted
         self.next_page_token = next_page_token
+        self.inexact = inexact
         self.served = served
 
     def encode(self) -> bytes:
@@ -4185,6 +4191,8 @@ class DeletePrefixResponse(protobuf.Message):
             protobuf.write_uint64(out, 1, self.deleted)
         if len(self.next_page_token):
             protobuf.write_blob(out, 2, self.next_page_token)
+        if self.inexact:
+            protobuf.write_boolean(out, 3, self.inexact)
         if self.served is not None:
             protobuf.write_blob(out, 15, self.served.encode())
         return out.getvalue()
@@ -4208,6 +4216,8 @@ class DeletePrefixResponse(protobuf.Message):
                 decoded.deleted = reader.uint64()
             elif tag == 18:
                 decoded.next_page_token = reader.blob()
+            elif tag == 24:
+                decoded.inexact = reader.boolean()
             elif tag == 122 and decoded.served is None:
                 decoded.served = Served.read(reader, reader.enter())
             else:
@@ -6489,12 +6499,15 @@ class ExpireCommand(protobuf.Message):
 class DeletePrefixCommand(protobuf.Message):
     """The message `kvapi.v1.DeletePrefixCommand`."""
 
-    __slots__ = ("limit", "prefix", "start")
+    __slots__ = ("limit", "overtakes", "prefix", "start")
 
-    def __init__(self, *, prefix: bytes = b"", start: bytes = b"", limit: int = 0) -> None:
+    def __init__(
+        self, *, prefix: bytes = b"", start: bytes = b"", limit: int = 0, overtakes: bool = False
+    ) -> None:
         self.prefix = prefix
         self.start = start
         self.limit = limit
+        self.overtakes = overtakes
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -6504,6 +6517,8 @@ class DeletePrefixCommand(protobuf.Message):
             protobuf.write_blob(out, 2, self.start)
         if self.limit:
             protobuf.write_uint32(out, 3, self.limit)
+        if self.overtakes:
+            protobuf.write_boolean(out, 5, self.overtakes)
         return out.getvalue()
 
     @staticmethod
@@ -6527,6 +6542,8 @@ class DeletePrefixCommand(protobuf.Message):
                 decoded.start = reader.blob()
             elif tag == 24:
                 decoded.limit = reader.uint32()
+            elif tag == 40:
+                decoded.overtakes = reader.boolean()
             else:
                 raise UnusualEncoding
         reader.leave(end)

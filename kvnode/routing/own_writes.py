@@ -12,7 +12,7 @@ is usually known. If it overtakes a write, its log entry says so, and the stored
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -162,9 +162,9 @@ class AwaitBeforeDelete(AwaitOwnWrites):
         context: RequestContext,
         shard: Shard,
         awaited: list[AwaitedWrite],
-        deletes: list[DeleteRequest],
+        on_overtaking: Callable[[set[bytes]], None],
     ) -> None:
-        """Create the wait. It sets `overtakes` in those of `deletes` whose keys' writes have not arrived."""
+        """Create the wait. If writes have not arrived at its end, `on_overtaking` receives their keys."""
         now = services.driver.time()
         until = now + min(DELETE_WAIT_MAX, (context.deadline - now) / 2)
         local = services.local
@@ -176,7 +176,7 @@ class AwaitBeforeDelete(AwaitOwnWrites):
             is_stranded = shard in local.replicas and node != local.me and not local.is_responsive(node)
             (self._stranded if is_stranded else expected).append(each)
         super().__init__(services, context.with_deadline(until), shard, expected)
-        self._deletes = deletes
+        self._on_overtaking = on_overtaking
 
     def finish(self, result: None) -> None:
         """Mark the deletes that overtake a write, and let them proceed."""
@@ -186,8 +186,8 @@ class AwaitBeforeDelete(AwaitOwnWrites):
             for each in self._writes + self._stranded
             if replica is None or replica.installing or not are_settled(self.services, replica, [each])
         }
-        for delete in self._deletes:
-            delete.overtakes = delete.overtakes or delete.key in missing
+        if missing:
+            self._on_overtaking(missing)
         super().finish(None)
 
     def fail(self, error: KvnodeError) -> None:
@@ -197,6 +197,12 @@ class AwaitBeforeDelete(AwaitOwnWrites):
         else:
             self.context.timeline.enter(ADMISSION)
             self.finish(None)
+
+
+def mark_overtaking(deletes: list[DeleteRequest], keys: set[bytes]) -> None:
+    """Set `overtakes` in the deletes of these keys."""
+    for delete in deletes:
+        delete.overtakes = delete.overtakes or delete.key in keys
 
 
 def not_applied(replica: Replica, awaited: AwaitedWrite) -> Unavailable:

@@ -15,7 +15,7 @@ from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing import session
 from kvnode.routing.operation import Operation, Services
 from kvnode.routing.own_writes import own_writes
-from kvnode.routing.writes import StrongWrite, only_result, reused_request_id
+from kvnode.routing.writes import StrongWrite, results_of, reused_request_id
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.apply_result import ApplyResult
 from kvnode.shard.prefix_deletion import PrefixPage
@@ -54,13 +54,18 @@ class DeletePrefixPage(StrongWrite):
         """Return the locks on the page as it is now. The state machine checks them again."""
         return PrefixPage(replica.machine.rows, self._command).locks
 
+    def on_overtaking(self, keys: set[bytes]) -> None:
+        """Mark the entry, so that a retry also reports an inexact count."""
+        self._command.overtakes = True
+
     def command(self) -> Command:
         """Return a `DeletePrefixCommand`."""
         return Command(delete_prefix=self._command, after=self.after, request=self._deletion.request)
 
     def response(self, replica: Replica, result: ApplyResult) -> Message:
         """Return a `DeletePrefixResponse`."""
-        page = only_result(result).range
+        results = results_of(result, 1, 2)
+        page = results[0].range
         if page is None:
             raise reused_request_id()
         token = b""
@@ -69,7 +74,9 @@ class DeletePrefixPage(StrongWrite):
         elif self._later_shards:
             token = self._later_shards[0].to_bytes(2, "big")
         served = self.services.responses.served(replica, STRONG, self._deletion.session)
-        return DeletePrefixResponse(deleted=page.count, next_page_token=token, served=served)
+        return DeletePrefixResponse(
+            deleted=page.count, inexact=len(results) > 1, next_page_token=token, served=served
+        )
 
 
 class DeletePrefix(Operation[bytes]):
@@ -80,6 +87,7 @@ class DeletePrefix(Operation[bytes]):
         self._page = request
         self._page.paged = True
         self._deleted = 0
+        self._is_inexact = False
 
     def advance(self) -> None:
         """Delete the next page."""
@@ -88,8 +96,10 @@ class DeletePrefix(Operation[bytes]):
     def _on_page(self, encoded: bytes) -> None:
         response = DeletePrefixResponse.decode(encoded)
         self._deleted += response.deleted
+        self._is_inexact = self._is_inexact or response.inexact
         if not response.next_page_token:
             response.deleted = self._deleted
+            response.inexact = self._is_inexact
             self.finish(response.encode())
             return
         self._page.page_token = response.next_page_token

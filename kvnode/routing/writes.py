@@ -33,7 +33,7 @@ from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
 from kvnode.routing.operation import Operation, Services
-from kvnode.routing.own_writes import AwaitBeforeDelete, AwaitOwnWrites, own_writes
+from kvnode.routing.own_writes import AwaitBeforeDelete, AwaitOwnWrites, mark_overtaking, own_writes
 from kvnode.routing.planner import Forward, Serve, WaitForLeader, WaitForLock
 from kvnode.routing.responses import add_text
 from kvnode.runtime.request_context import RequestContext
@@ -130,8 +130,11 @@ class StrongWrite(Operation[bytes]):
     def _wait_for_own(self, awaited: list[AwaitedWrite]) -> AwaitOwnWrites:
         if not self.deletes_awaited:
             return AwaitOwnWrites(self.services, self.context, self._shard, awaited)
-        deletes = [self._request] if isinstance(self._request, DeleteRequest) else []
-        return AwaitBeforeDelete(self.services, self.context, self._shard, awaited, deletes)
+        return AwaitBeforeDelete(self.services, self.context, self._shard, awaited, self.on_overtaking)
+
+    def on_overtaking(self, keys: set[bytes]) -> None:
+        """Record in a delete's log entry that it overtakes its client's writes of these keys."""
+        raise NotImplementedError
 
     def _on_arrived(self, _: None) -> None:
         self.awaited = None
@@ -227,6 +230,10 @@ class Delete(StrongWrite):
         """Return the lock on the key."""
         return Locks(writes=(self._delete.key,))
 
+    def on_overtaking(self, keys: set[bytes]) -> None:
+        """Mark the request, which may still be forwarded."""
+        mark_overtaking([self._delete], keys)
+
     def command(self) -> Command:
         """Return a `DeleteCommand`, or a transaction, whose stored result can also be "unknown"."""
         request = self._delete
@@ -295,7 +302,7 @@ class GetAndDelete(Delete):
             revision = outcome.read_at[0].revision
             served = self.services.responses.served(replica, STRONG, request.session, revision)
             return DeleteResponse(revision=revision, served=served)
-        read, deleted = _results(result, 2)
+        read, deleted = results_of(result, 2)
         previous = read.get
         response = deleted.delete
         if previous is None or response is None:
@@ -359,16 +366,17 @@ def reused_request_id() -> InvalidRequest:
     )
 
 
-def _results(result: ApplyResult, count: int) -> list[BatchResult]:
+def results_of(result: ApplyResult, *counts: int) -> list[BatchResult]:
+    """Return the results of an entry that is a transaction with one of these numbers of operations."""
     results = TxnResponse.decode(result.response).results if isinstance(result, TxnResult) else []
-    if len(results) != count:
+    if len(results) not in counts:
         raise reused_request_id()
     return results
 
 
 def only_result(result: ApplyResult) -> BatchResult:
     """Return the result of an entry that is a transaction of one operation."""
-    return _results(result, 1)[0]
+    return results_of(result, 1)[0]
 
 
 def _write_result(result: ApplyResult) -> WriteResult:

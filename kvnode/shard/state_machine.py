@@ -20,6 +20,7 @@ from kvnode.codec.messages import (
     CollectCommand,
     Command,
     DeletePrefixCommand,
+    DeleteResponse,
     GrantCommand,
     KeyspaceRequest,
     PutCommand,
@@ -395,7 +396,11 @@ class StateMachine:
     def _on_delete_prefix(
         self, index: Index, now: Hlc, after: Vector, command: DeletePrefixCommand
     ) -> TxnResult | Locked:
-        """Delete one page of keys. The result has the form of a range, so that it is stored for retries."""
+        """Delete one page of keys.
+
+        The result has the form of a transaction's, so that it is stored for retries: a range for the page,
+        and a delete with an unknown result for the writes that it overtakes.
+        """
         page = PrefixPage(self.rows, command)
         if self.transactions.locks and (locked := self.transactions.blocking(page.locks)) is not None:
             return locked
@@ -403,7 +408,10 @@ class StateMachine:
             self._writer.write_strong(key, None, old, (0, 0), revision=index, hlc=now)
         self.eventual.on_prefix_deleted(index, command.prefix, after)
         deleted = RangeResponse(count=len(page.versions), next_page_token=page.next_start)
-        return TxnResult(TxnResponse(results=[BatchResult(range=deleted)]).encode())
+        results = [BatchResult(range=deleted)]
+        if command.overtakes:
+            results.append(BatchResult(delete=DeleteResponse(found_unknown=True)))
+        return TxnResult(TxnResponse(results=results).encode())
 
     def _on_keyspace(
         self, index: Index, now: Hlc, request: KeyspaceRequest, request_id: RequestId | None

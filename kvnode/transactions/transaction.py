@@ -6,6 +6,8 @@ the leader of the anchor shard. A read-only transaction is first tried without l
 
 from __future__ import annotations
 
+from functools import partial
+
 from kvnode.codec.messages import (
     Command,
     TransactCommand,
@@ -18,7 +20,7 @@ from kvnode.errors import InvalidRequest, KvnodeError
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing import session
 from kvnode.routing.operation import Operation, Services
-from kvnode.routing.own_writes import AwaitBeforeDelete, AwaitOwnWrites, own_writes
+from kvnode.routing.own_writes import AwaitBeforeDelete, AwaitOwnWrites, mark_overtaking, own_writes
 from kvnode.routing.planner import Forward, Read, Serve, WaitForLeader
 from kvnode.routing.reads import ShardRead
 from kvnode.routing.responses import add_text
@@ -73,9 +75,8 @@ class Transaction(Operation[bytes]):
             deletes = [each.delete for each in operations if each.delete is not None]
             deleted = dict.fromkeys([each.key for each in deletes])
             if awaited := own_writes(self.services, shard, token, seen, deleted):
-                self._own_writes.append(
-                    AwaitBeforeDelete(self.services, self.context, shard, awaited, deletes)
-                )
+                mark = partial(mark_overtaking, deletes)
+                self._own_writes.append(AwaitBeforeDelete(self.services, self.context, shard, awaited, mark))
 
     def advance(self) -> None:
         """Run the transaction in the cheapest way that has not failed yet."""

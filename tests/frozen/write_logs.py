@@ -122,6 +122,7 @@ def keys(log: Recorder) -> None:
     _fill(log, _keys(5, b"p/"))
     log.do("of a page", delete_prefix={"prefix": b"p/", "limit": 3})
     log.do("of the rest", delete_prefix={"prefix": b"p/", "start": b"p/00003", "limit": 3})
+    log.do("that overtakes a write", delete_prefix={"prefix": b"p/", "limit": 3, "overtakes": True})
     log.do(collect={"horizon": log.machine.applied - 1})
     log.do(configure={"voters": ["n1", "n2"], "outgoing": ["n1"], "learners": ["n3"]})
     access = {"roles": [{"name": "r", "read": [b"a"]}], "users": [{"name": "u", "roles": ["r"], "number": 2}]}

@@ -411,14 +411,16 @@ class DeletePrefixRequest(_message.Message):
     def __init__(self, prefix: _Optional[bytes] = ..., prefix_text: _Optional[str] = ..., all_keys: bool = ..., paged: bool = ..., page_token: _Optional[bytes] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., seen: _Optional[_Iterable[_Union[SessionPosition, _Mapping]]] = ...) -> None: ...
 
 class DeletePrefixResponse(_message.Message):
-    __slots__ = ("deleted", "next_page_token", "served")
+    __slots__ = ("deleted", "next_page_token", "inexact", "served")
     DELETED_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    INEXACT_FIELD_NUMBER: _ClassVar[int]
     SERVED_FIELD_NUMBER: _ClassVar[int]
     deleted: int
     next_page_token: bytes
+    inexact: bool
     served: Served
-    def __init__(self, deleted: _Optional[int] = ..., next_page_token: _Optional[bytes] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
+    def __init__(self, deleted: _Optional[int] = ..., next_page_token: _Optional[bytes] = ..., inexact: bool = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class IncrementRequest(_message.Message):
     __slots__ = ("key", "key_text", "by", "min", "max", "consistency", "acks", "session", "request", "ttl_ms", "keep_ttl", "seen")

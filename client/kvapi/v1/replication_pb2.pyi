@@ -205,14 +205,16 @@ class DeleteCommand(_message.Message):
     def __init__(self, key: _Optional[bytes] = ..., if_revision: _Optional[int] = ...) -> None: ...
 
 class DeletePrefixCommand(_message.Message):
-    __slots__ = ("prefix", "start", "limit")
+    __slots__ = ("prefix", "start", "limit", "overtakes")
     PREFIX_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
+    OVERTAKES_FIELD_NUMBER: _ClassVar[int]
     prefix: bytes
     start: bytes
     limit: int
-    def __init__(self, prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., limit: _Optional[int] = ...) -> None: ...
+    overtakes: bool
+    def __init__(self, prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., limit: _Optional[int] = ..., overtakes: bool = ...) -> None: ...
 
 class EventualWrite(_message.Message):
     __slots__ = ("node", "incarnation", "sequence", "hlc", "base", "key", "value", "deletion", "traceparent", "increment", "ttl_ms", "keep_ttl", "committed", "received", "received_term", "after", "skipped", "replaced_by", "is_pinned", "waited_ms", "place", "kept_ttl_ms", "seen_ttl")

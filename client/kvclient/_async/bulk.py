@@ -9,7 +9,7 @@ from kvclient._backend import async_ as _backend
 from kvclient._requests import Call, delete_call, delete_prefix_call, invalid, quoted
 from kvclient._write_order import last_puts
 from kvclient.errors import KvError
-from kvclient.types import Consistency, Duration, KeyValue, RangePage
+from kvclient.types import Consistency, DeleteCount, Duration, KeyValue, RangePage
 
 ExecuteMany = Callable[[list[Call], Duration | None], Awaitable[list[Any | KvError]]]
 
@@ -87,34 +87,35 @@ async def read_range(
 
 async def delete_many(
     execute_many: ExecuteMany, keys: Iterable[bytes], consistency: Consistency, timeout: Duration | None
-) -> int:
+) -> DeleteCount:
     """Delete keys, and return the number of those that existed. Raise the first error."""
     calls = [delete_call(key, consistency, None, None) for key in dict.fromkeys(keys)]
-    deleted = 0
-    for result in await execute_many(calls, timeout):
+    results: list[Any] = await execute_many(calls, timeout)
+    for result in results:
         if isinstance(result, KvError):
             raise result
-        # An eventual delete does not report whether it found the key.
-        deleted += result.found or result.found_unknown or consistency is Consistency.EVENTUAL
-    return deleted
+    if consistency is Consistency.EVENTUAL:  # An eventual delete does not report whether it found the key.
+        return DeleteCount(len(calls), exact=not calls)
+    is_exact = not any(result.found_unknown for result in results)
+    return DeleteCount(sum(result.found for result in results), is_exact)
 
 
 async def delete_pages(
     execute: Callable[[Call, Duration | None], Awaitable[Any]], prefix: bytes, timeout: Duration | None
-) -> AsyncIterator[int]:
+) -> AsyncIterator[DeleteCount]:
     """Have the servers delete the keys with a prefix, and yield the number of keys in each page."""
     token = b""
     while True:
         page = await execute(delete_prefix_call(prefix, token), timeout)
-        yield page.deleted
+        yield DeleteCount(page.deleted, not page.inexact)
         token = page.next_page_token
         if not token:
             return
 
 
 async def delete_listed(
-    read_page: Callable[..., Awaitable[RangePage]], delete: Callable[[list[bytes]], Awaitable[int]]
-) -> AsyncIterator[int]:
+    read_page: Callable[..., Awaitable[RangePage]], delete: Callable[[list[bytes]], Awaitable[DeleteCount]]
+) -> AsyncIterator[DeleteCount]:
     """Read the keys of a range and delete each of them, and yield the number of keys in each page."""
     token = b""
     while True:

@@ -10,7 +10,7 @@ from kvclient._backend import sync as _backend
 from kvclient._requests import Call, delete_call, delete_prefix_call, invalid, quoted
 from kvclient._write_order import last_puts
 from kvclient.errors import KvError
-from kvclient.types import Consistency, Duration, KeyValue, RangePage
+from kvclient.types import Consistency, DeleteCount, Duration, KeyValue, RangePage
 
 ExecuteMany = Callable[[list[Call], Duration | None], list[Any | KvError]]
 
@@ -85,32 +85,35 @@ def read_range(read_page: Callable[..., RangePage], limit: int | None, page_item
 
 def delete_many(
     execute_many: ExecuteMany, keys: Iterable[bytes], consistency: Consistency, timeout: Duration | None
-) -> int:
+) -> DeleteCount:
     """Delete keys, and return the number of those that existed. Raise the first error."""
     calls = [delete_call(key, consistency, None, None) for key in dict.fromkeys(keys)]
-    deleted = 0
-    for result in execute_many(calls, timeout):
+    results: list[Any] = execute_many(calls, timeout)
+    for result in results:
         if isinstance(result, KvError):
             raise result
-        # An eventual delete does not report whether it found the key.
-        deleted += result.found or result.found_unknown or consistency is Consistency.EVENTUAL
-    return deleted
+    if consistency is Consistency.EVENTUAL:  # An eventual delete does not report whether it found the key.
+        return DeleteCount(len(calls), exact=not calls)
+    is_exact = not any(result.found_unknown for result in results)
+    return DeleteCount(sum(result.found for result in results), is_exact)
 
 
 def delete_pages(
     execute: Callable[[Call, Duration | None], Any], prefix: bytes, timeout: Duration | None
-) -> Iterator[int]:
+) -> Iterator[DeleteCount]:
     """Have the servers delete the keys with a prefix, and yield the number of keys in each page."""
     token = b""
     while True:
         page = execute(delete_prefix_call(prefix, token), timeout)
-        yield page.deleted
+        yield DeleteCount(page.deleted, not page.inexact)
         token = page.next_page_token
         if not token:
             return
 
 
-def delete_listed(read_page: Callable[..., RangePage], delete: Callable[[list[bytes]], int]) -> Iterator[int]:
+def delete_listed(
+    read_page: Callable[..., RangePage], delete: Callable[[list[bytes]], DeleteCount]
+) -> Iterator[DeleteCount]:
     """Read the keys of a range and delete each of them, and yield the number of keys in each page."""
     token = b""
     while True:

@@ -26,6 +26,7 @@ from kvclient.errors import Conflict, DeadlineExceeded, KvError
 from kvclient.types import (
     Consistency,
     ConsistencyLike,
+    DeleteCount,
     Duration,
     KeyValue,
     RangePage,
@@ -425,7 +426,7 @@ class Operations:
         *,
         consistency: WriteConsistency = Consistency.STRONG,
         timeout: Duration | None = None,
-    ) -> int:
+    ) -> DeleteCount:
         """Delete several keys concurrently. The deletes are independent and not atomic.
 
         Args:
@@ -435,7 +436,7 @@ class Operations:
                 keys.
 
         Returns:
-            The number of keys that existed. A delete counts if it cannot know that (`DeleteResult.found`).
+            The number of keys that existed. Its attribute `exact` is False if a delete cannot know that.
 
         Raises:
             InvalidArgument: A key is invalid. Nothing was deleted.
@@ -456,7 +457,7 @@ class Operations:
         consistency: WriteConsistency = Consistency.STRONG,
         on_progress: Callable[[int], object] | None = None,
         timeout: Duration | None = None,
-    ) -> int:
+    ) -> DeleteCount:
         """Delete all keys that start with `prefix`. The servers delete up to 1,000 keys per log entry.
 
         This is not atomic. After an error some keys may be deleted, and keys that other clients write in the
@@ -472,7 +473,7 @@ class Operations:
             timeout: Seconds for each page of keys. None uses the client's default.
 
         Returns:
-            The number of deleted keys. For a strong deletion, these are the deletions that a watch reports.
+            The number of deleted keys. Its attribute `exact` is False if the deletion cannot know it.
 
         Raises:
             KvError: The error of the page that failed. Call the method again to delete the rest.
@@ -501,9 +502,9 @@ class Operations:
             pages = bulk.delete_listed(
                 read_page, partial(self.delete_many, consistency=resolved, timeout=timeout)
             )
-        deleted = 0
+        deleted = DeleteCount(0)
         for count in pages:
-            deleted += count
+            deleted = DeleteCount(deleted + count, deleted.exact and count.exact)
             if on_progress is not None:
                 on_progress(deleted)
         return deleted

@@ -339,7 +339,9 @@ def delete(
             raise usage("--acks and --if-revision apply to a single key", "run kvctl del for each key")
         with open_client(context) as client, _session(client, session) as target:
             deleted = target.delete_many([name, *others], consistency=consistency.value)
-        return Result({"deleted": deleted}, [f"deleted  {count_text(deleted, 'key')}"])
+        bound = "" if deleted.exact else "at least " if consistency.value == "strong" else "at most "
+        summary = f"deleted  {bound}{count_text(deleted, 'key')}"
+        return Result({"deleted": deleted, "exact": deleted.exact}, [summary])
     with open_client(context) as client, _session(client, session) as target:
         result = target.delete(name, consistency=consistency.value, acks=acks, if_revision=if_revision)
     text = f"deleted  revision {result.revision}" if result else "did not exist"

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import kv_pb2
-from kvclient import AsyncClient, Consistency, Delete, Get, Put, Range, Unavailable, Value
-from kvclient._requests import delete_call
+from kvclient import AsyncClient, Consistency, Delete, DeleteCount, Get, Put, Range, Unavailable, Value
+from kvclient._requests import delete_call, delete_prefix_call
 from kvclient._session import _PRUNED_FROM, NAMED_IN_RANGES_MAX
 from kvnode.routing.own_writes import DELETE_WAIT_MAX
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
@@ -245,10 +245,65 @@ async def test_delete_of_a_stranded_write_does_not_report_a_missing_key(
         result = await RESULTS[delete](deleter, key + "a")
         assert (bool(result), result.found) == (True, None)
         assert (await RESULTS[delete](deleter, key + "a")).found is False
-        assert await deleter.delete_many([key + "b", key + "never written"]) == 1
+        assert not (await deleter.delete_many([key + "b", key + "never written"])).exact
         await bring_back(cluster, origin)
         await asyncio.sleep(OUTAGE_S)
         assert (await RESULTS[delete](deleter, key + "a")).found is False
+
+
+COUNTS: dict[str, Callable[[AsyncClient, list[str]], Awaitable[DeleteCount]]] = {
+    "delete_many": lambda kv, keys: kv.delete_many(keys),
+    "delete_prefix": lambda kv, _: kv.delete_prefix("key/"),
+}
+KEYS = [f"key/{number}" for number in range(130)]
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("in_session", [False, True])
+@pytest.mark.parametrize("stranded", [1, 30, 100])
+@pytest.mark.parametrize("delete", COUNTS)
+@on_simulated_cluster(shards=1)
+async def test_count_of_deleted_keys_is_a_marked_lower_bound_while_writes_are_stranded(
+    cluster: SimulatedCluster, kv: AsyncClient, delete: str, stranded: int, in_session: bool
+) -> None:
+    """Two keys are in the log. A session's filter also matches keys that were never written."""
+    await kv.put_many(dict.fromkeys(KEYS[-2:], "v"))
+    async with await cluster.client() as other:
+        writer: Any = other.session() if in_session else kv
+        origin = await strand(cluster, writer, *KEYS[:stranded])
+        deleter: Any = kv.session(writer.token_text) if in_session else kv
+        count = await COUNTS[delete](deleter, KEYS)
+        assert (count, count.exact) == (2, False)
+        await bring_back(cluster, origin)
+        await asyncio.sleep(OUTAGE_S)
+        count = await COUNTS[delete](deleter, KEYS)
+        assert (count, count.exact) == (0, True)
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("in_session", [False, True])
+@pytest.mark.parametrize("delete", COUNTS)
+@on_simulated_cluster(shards=2)
+async def test_count_of_deleted_keys_is_exact_on_a_healthy_cluster(
+    cluster: SimulatedCluster, kv: AsyncClient, delete: str, in_session: bool
+) -> None:
+    writer: Any = kv.session() if in_session else kv
+    await writer.put_many(dict.fromkeys(KEYS[:100], "v"), consistency="eventual")
+    count = await COUNTS[delete](writer, KEYS)
+    assert (count, count.exact) == (100, True)
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster(shards=1)
+async def test_retry_of_a_prefix_deletion_stays_inexact_after_the_write_has_arrived(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    origin = await strand(cluster, kv, "key/")
+    call = delete_prefix_call(b"key/", b"")
+    assert (await kv._execute(call, None)).inexact
+    await bring_back(cluster, origin)
+    await asyncio.sleep(OUTAGE_S)
+    assert (await cluster.stub(origin).DeletePrefix(call.request, timeout=2)).inexact
 
 
 @on_simulated_cluster(nodes=5, shards=8)
