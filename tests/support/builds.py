@@ -10,7 +10,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 RELEASE_0_1 = "cca3f52c11b1268742ab4fb03164a7282e16abf0"
-PREVIOUS = "32832b53ac6f0232b5f5760dfef4363af9dfedbc"
+PREVIOUS = "508308bd1d0c1e4f50f7ac06b1b2916603ab2de5"
 """The earliest commit that supports this build's oldest cluster version. See tests/frozen/README.md."""
 
 
