@@ -227,6 +227,8 @@ REQUESTS_WORK_MAX = 10_000
 """The work after which requests that have started also wait for the next iteration."""
 WRITE_SEATS = 256
 """The writes of a node's clients that may wait for its WAL. Further ones wait in the scheduler."""
+LIGHT_FLOW_DIVISOR = 3
+"""Divides `TURN_WORK` and `WRITE_SEATS` while a light flow runs beside heavy ones."""
 REQUESTS_SIZE_BYTES_MAX: Final = 256 * 1024 * 1024
 """The memory of the large requests that are queued or running on one node."""
 

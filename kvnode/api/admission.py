@@ -28,6 +28,8 @@ WAIT_S_MAX: Seconds = 0.4
 """The target queueing delay. It is less than half of the shortest timeout that clients commonly use."""
 IN_FLIGHT_LIMIT_MIN = 1_024
 """The lowest limit. It also applies after an idle period, when the node has no measure of its throughput."""
+LIGHT_AMONG_REQUESTS_MIN: Final = 64
+"""Fewer requests in flight delay a light flow too little to matter."""
 WINDOW: Final[Seconds] = 0.25
 WINDOWS_KEPT: Final = 4
 
@@ -51,7 +53,7 @@ class AdmissionController:
         self._me = me
         self.limit = IN_FLIGHT_LIMIT_MIN
         self.done = 0
-        """The clients' requests that have finished in the current window."""
+        """The clients' requests that have succeeded in the current window. Failures can be much cheaper."""
         self._window_ends: Seconds = 0.0
         self._rates: deque[int] = deque(maxlen=WINDOWS_KEPT)
         self.error = Overloaded(
@@ -133,8 +135,20 @@ class Admitted(LongWait):
         self._has_ended = False
         admission.in_flight += 1
         self._active.add(flow)
+        self._held_on_arrival = self._active.by_flow[flow]
         if self._large_bytes:
             admission.large_bytes.add(flow, held_bytes)
+
+    def is_light(self) -> bool:
+        """Return True if the flow has had far fewer requests in flight than the average flow.
+
+        This considers both ends of the request, because a busy flow has few at the start or end of a burst.
+        """
+        admission = self._admission
+        total = admission.direct.total + admission.forwarded.total
+        flows = len(admission.direct.by_flow) + len(admission.forwarded.by_flow)
+        held = self._held_on_arrival + self._active.by_flow.get(self._flow, 0)
+        return total > LIGHT_AMONG_REQUESTS_MIN and 4 * held * flows <= total
 
     def park(self) -> None:
         """Count an operation as parked. Raise `Overloaded` if the node has too many."""
@@ -189,12 +203,12 @@ class Admitted(LongWait):
             self._admission.parked_bytes.acquire(self._flow, self._admission.memory.parked_bytes, more)
             self._counted_bytes += more
 
-    def end(self) -> None:
+    def end(self, has_succeeded: bool = False) -> None:
         """Finish the request. Its operations may stay parked until their cancellation reaches them."""
         admission = self._admission
         self._has_ended = True
         admission.in_flight -= 1
-        if self._responses is not None:
+        if has_succeeded and self._responses is not None:
             admission.done += 1
         if self.claim is not None:
             self.claim.release()

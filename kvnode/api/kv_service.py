@@ -352,7 +352,7 @@ class _Request(Expiring):
         try:
             self._call, request = parse(has_waited)
         except Exception as error:
-            self._release()
+            self._release(False)
             self._call.fail(error if isinstance(error, KvnodeError) else unexpected(error))
         else:
             self._request = request
@@ -437,15 +437,17 @@ class _Request(Expiring):
             self._service.services.activity.on_error(self._request, error, self._context.user)
         self._call.fail(error, trailers_of(self._context.timeline, self._call.headers))
 
-    def _release(self) -> None:
+    def _release(self, has_succeeded: bool) -> None:
         self._is_done = True
         self._operation = None
         if self._parse is not None:
             self._parse = None
             self._service.services.deadlines.remove(self)
         if self._admitted is not None:
-            self._admitted.end()
+            if self._admitted.is_light():
+                self._service.services.scheduler.on_light_request()
+            self._admitted.end(has_succeeded)
 
     def _end(self, error: BaseException | None) -> None:
-        self._release()
+        self._release(error is None)
         self._service.instrumentation.finish(self._context.timeline, error)

@@ -43,7 +43,7 @@ class KeyspaceOperations:
         self._handlers = handlers
         self._rng = rng
         self._writes = NodeWrites(self._new_session, clock)
-        self._large_reads = LargeReads(services.driver.loop, memory)
+        self._large_reads = LargeReads(services.scheduler, memory)
 
     def _new_session(self) -> bytes:
         return self._rng.randbytes(16)

@@ -7,7 +7,6 @@ receives a request therefore retries it, and gives a write a request id so that 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Final
@@ -20,15 +19,16 @@ from kvnode.codec.protobuf import UNLIMITED, Reader
 from kvnode.errors import ErrorKind, KeyspaceError, KvnodeError, OutcomeUnknown, SessionExpired
 from kvnode.etcd import encoding
 from kvnode.memory_budget import MEMORY_ADVICE, MemoryBudget
+from kvnode.observability.stages import RESPONSE_WAIT, Timeline
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing.operation import LAST_ATTEMPT, AtLeader, Services
 from kvnode.routing.planner import Read, WaitForWriter
 from kvnode.routing.reads import ShardRead
 from kvnode.routing.retries import Retries
 from kvnode.routing.writes import StrongWrite, reused_request_id
-from kvnode.runtime.next_iteration import NextIteration
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.response_memory import no_room
+from kvnode.scheduling.scheduler import Scheduler
 from kvnode.shard.apply_result import ApplyResult, Unfinished
 from kvnode.shard.client_sessions import TxnResult
 from kvnode.shard.keyspace import commands, deletion
@@ -348,12 +348,12 @@ class ReadKeys(KeyspaceRead):
         info = run.keyspace.info
         is_lost = is_replaced or not is_hosted or info.state != run.state or run.is_overtaken
         if run.encoder is None and (is_lost or deletion.conflicts_with(run.keyspace, self.request)):
+            self._large_reads.release(self)
             self.advance()  # The rows or the history that the read depends on are gone, so it starts again.
             return
         self._run = run
         if self.services.prefetcher.is_cold and run.encoder is None:
             if self.waits_for_disk({replica.shard: run.evaluation.next_rows()}, self._on_loaded):
-                self._large_reads.hold(self)
                 return
         if self._read_slice(run):
             self._large_reads.add(self)
@@ -456,74 +456,59 @@ class _Run:
 
 
 class LargeReads:
-    """Gives one slice per loop iteration to the reads that need several, in turn.
+    """The reads that need several slices. Each slice is a turn in the `Scheduler`.
 
-    While their responses exceed a memory limit together, the largest read continues, and alternates with the
-    reads that hold nothing or whose flows hold little. The other reads wait.
+    While their responses exceed a memory limit together, only the largest read continues, and the reads that
+    hold nothing or whose flows hold little. The others wait until a read ends.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, memory: MemoryBudget) -> None:
+    def __init__(self, scheduler: Scheduler, memory: MemoryBudget) -> None:
         self.memory = memory
-        self._next_slice = NextIteration(loop, self._serve_next)
-        self._queue: deque[ReadKeys] = deque()
-        self._held: dict[ReadKeys, None] = {}
-        self._was_largest_served = False
+        self._scheduler = scheduler
+        self._defer: Callable[[str, str, Callable[[], None], Timeline], object] = scheduler.defer
+        self._reads: dict[ReadKeys, None] = {}
+        self._blocked: list[tuple[ReadKeys, str]] = []
+        """The reads that wait for memory, each with the stage that the wait has interrupted."""
 
     def add(self, read: ReadKeys) -> None:
-        """Queue a read for its next slice."""
-        self._held.pop(read, None)
-        self._queue.append(read)
-        self._schedule()
+        """Count the memory of a read, and queue it for its next slice."""
+        self._reads[read] = None
+        self._defer(read.context.flow, "large read", partial(self._on_turn, read), read.context.timeline)
 
     def is_full(self) -> bool:
         """Return True if a further read needs room in `ResponseMemory`. The largest read does not count."""
-        sizes = [read.size_bytes for read in [*self._queue, *self._held]]
+        sizes = [read.size_bytes for read in self._reads]
         return sum(sizes) - max(sizes, default=0) >= self.memory.keyspace_reads_bytes
 
-    def hold(self, read: ReadKeys) -> None:
-        """Count the memory of a read that waits for the disk."""
-        self._held[read] = None
-
     def release(self, read: ReadKeys) -> None:
-        """Stop counting a read that has ended."""
-        if read in self._held:
-            del self._held[read]
-            self._schedule()
+        """Stop counting a read that has ended or starts again."""
+        if read in self._reads:
+            del self._reads[read]
+            blocked = self._blocked
+            self._blocked = []
+            for each, stage in blocked:
+                if each in self._reads:
+                    each.context.timeline.enter(stage)
+                    self.add(each)
 
-    def _schedule(self) -> None:
-        if self._queue:
-            self._next_slice.schedule()
+    def _on_turn(self, read: ReadKeys) -> None:
+        if read in self._reads and self._may_grow(read):
+            read.take_turn()
+        elif read in self._reads:
+            self._blocked.append((read, read.context.timeline.current))
+            read.context.timeline.enter(RESPONSE_WAIT)
 
-    def _serve_next(self) -> None:
-        queue = self._queue
-        read = queue[0]
-        reads = [*queue, *self._held]
-        sizes = [each.size_bytes for each in reads]
-        total = sum(sizes)
-        if total > min(self.memory.keyspace_response_bytes, max(sizes) + self.memory.responses_bytes):
-            largest = max(reads, key=_size_of)
-            modest = self._next_modest(reads) if self._was_largest_served or largest in self._held else None
-            read = largest if modest is None else modest
-            if read in self._held:
-                return
-            self._was_largest_served = read is largest
-        queue.remove(read)
-        read.take_turn()
-        self._schedule()
-
-    def _next_modest(self, reads: list[ReadKeys]) -> ReadKeys | None:
-        """Return the first queued read that holds nothing, such as a count, or whose flow holds little."""
-        by_flow: dict[str, int] = {}
-        for read in reads:
-            by_flow[read.context.flow] = by_flow.get(read.context.flow, 0) + read.size_bytes
-        for read in self._queue:
-            if not read.size_bytes or by_flow[read.context.flow] < self.memory.responses_bytes // 4:
-                return read
-        return None
-
-
-def _size_of(read: ReadKeys) -> int:
-    return read.size_bytes
+    def _may_grow(self, read: ReadKeys) -> bool:
+        self._scheduler.charge(len(self._reads) // 8)
+        sizes = [each.size_bytes for each in self._reads]
+        largest = max(sizes)
+        memory = self.memory
+        limit = min(memory.keyspace_response_bytes, largest + memory.responses_bytes)
+        if sum(sizes) <= limit or read.size_bytes in (0, largest):
+            return True
+        flow = read.context.flow
+        held = sum([each.size_bytes for each in self._reads if each.context.flow == flow])
+        return held < memory.responses_bytes // 4
 
 
 class AtReplica(KeyspaceRead):

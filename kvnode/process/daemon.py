@@ -51,7 +51,7 @@ from kvnode.process.apply_marker import ApplyMarker
 from kvnode.process.cert_reloader import CertificateReloader
 from kvnode.process.crashes import RunMarker
 from kvnode.process.exit_codes import EXPECTED_ERRORS, OK, UNUSABLE_CONFIG, exit_code
-from kvnode.process.memory import INTERVAL_MIN, collect_periodically, use_one_heap
+from kvnode.process.memory import INTERVAL_MIN, collect_periodically, collection_threshold, use_one_heap
 from kvnode.process.sd_notify import SystemdNotifier
 from kvnode.process.status_line import status_line, why_not_ready
 from kvnode.process.watchdog import Watchdog, report_replay_progress
@@ -95,12 +95,6 @@ SPANS_MAX: Seconds = 0.3
 FIRST_HEARTBEAT_TIMEOUT: Seconds = 0.5
 """The time limit at startup for the first heartbeat exchange with each peer."""
 HEALTH_INTERVAL: Seconds = 0.5
-ALLOCATIONS_PER_COLLECTION = 100_000
-"""The threshold of Python's garbage collector.
-
-With the default of 700, it scans the requests in flight hundreds of times a second, which takes a quarter of
-a busy event loop's time. `kvnode.process.memory` adds periodic full collections.
-"""
 THREAD_SWITCH_INTERVAL: Seconds = 0.0005
 """Keeps the WAL and store threads from holding the GIL for long while the event loop has work."""
 
@@ -245,7 +239,7 @@ class Process:
         if self._metrics is not None:
             self._metrics.node = RunningNode(metrics, self._why_not_ready)
         loop.add_signal_handler(signal.SIGHUP, self._on_hangup)
-        gc.set_threshold(ALLOCATIONS_PER_COLLECTION)
+        gc.set_threshold(collection_threshold(node.core.memory.size_bytes))
         self._tasks.start(collect_periodically(random.uniform(0, INTERVAL_MIN)), "garbage collection")
         logger.info(
             "serving",

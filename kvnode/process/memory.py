@@ -21,6 +21,16 @@ TIME_SHARE_MAX = 1 / 2_000
 """A full collection stops the event loop, so collections get at most this share of the time."""
 
 
+def collection_threshold(memory_bytes: int) -> int:
+    """Return the growth in objects at which Python's garbage collector runs, for a memory budget.
+
+    A collection scans all objects that are newer than the previous one, which under load includes the log and
+    the memtables, and takes about 0.1 s. The threshold therefore exceeds what those and the queued requests
+    grow by between two flushes. The garbage that it allows is a small part of the budget.
+    """
+    return min(memory_bytes // 2_048, 500_000)
+
+
 def use_one_heap() -> None:
     """Make all later threads allocate from glibc's main arena, unless MALLOC_ARENA_MAX is set.
 

@@ -26,7 +26,7 @@ from kvnode.routing import session
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.request_context import RequestContext
-from kvnode.scheduling.shared_limit import SharedLimit, is_modest, with_reserve
+from kvnode.scheduling.shared_limit import SharedLimit, is_modest, with_margin, with_reserve
 from kvnode.shard.apply_result import ApplyResult
 from kvnode.shard.budget import Budget, write_cost
 from kvnode.shard.evaluate import locks_of, new_leases, written_keys
@@ -313,7 +313,9 @@ class Proposer:
                 held = self._pending.by_flow.get(flow, 0)
                 total = pending_totals(self._replicas.values())[0]
                 if is_modest(held, total, len(self._pending.by_flow) + (total > self._pending.total)):
-                    scope = self._full_scope(pending, pending.size, pending.size_bytes)
+                    size_bytes = with_margin(pending.size_bytes, pending.size_bytes * held // max(1, total))
+                    count = with_margin(pending.size, pending.size * held // max(1, total))
+                    scope = self._full_scope(pending, count, size_bytes)
             if not scope:
                 return
         raise Overloaded(
@@ -358,7 +360,9 @@ def _has_room_for_lease(replicas: list[Replica], owner: int, in_flight: int, lim
     total = sum([len(each.active) for each in tables]) + in_flight
     held = sum([each.held_by(owner) for each in tables]) + in_flight
     owners = max([1] + [each.owners for each in tables])
-    return total < limit or (total < with_reserve(limit) and is_modest(held, total, owners))
+    return total < limit or (
+        with_margin(total, held) < with_reserve(limit) and is_modest(held, total, owners)
+    )
 
 
 def _check_cluster_version(operation: str, version: int) -> None:

@@ -198,7 +198,9 @@ class Flusher(Subsystem):
         unflushed_bytes = sum(table.unflushed_bytes for table in self._tables.values())
         excess = (unflushed_bytes - throttle_bytes) / (pause_bytes - throttle_bytes)
         self._dirty_share = self._measure_dirty_share()
-        excess = max(excess, 4 * self._dirty_share - 3)
+        # Eventual writes are rejected once their room in the WAL is full, and rejections starve the flush.
+        eventual_share = self._space.log.eventual_bytes / self._space.layout.eventual_bytes
+        excess = max(excess, 4 * max(self._dirty_share, eventual_share) - 3)
         # After a failed flush, only the entries that delete can make room for the next one.
         can_flush = not self._space.has_flush_failed
         flush_bytes_per_s = self._committed_bytes / self._committing if self._committing and can_flush else 0

@@ -3,8 +3,11 @@
 This is start-time fair queuing (Goyal, Vin and Cheng, SIGCOMM 1996, section 2), which needs the cost of a job
 only after the job has run.
 
-Invariant: a flow without waiting jobs starts at the current virtual time. Its next job therefore waits for at
-most one job of each other flow, unless its own earlier jobs have had more than their share.
+A flow without waiting jobs may fall behind the virtual time by a fixed credit. A client with a limited number
+of calls leaves the queue while its calls run, and would otherwise lose its share for that time.
+
+Invariant: no flow starts before one that has its full credit. The next job of a flow without waiting jobs
+therefore waits for at most one job of each other flow, unless its own earlier jobs have used up credit.
 """
 
 from __future__ import annotations
@@ -55,12 +58,14 @@ class _Flow:
 class FairQueue:
     """The waiting jobs of all flows. A flow's jobs of one kind keep their order, and its kinds take turns."""
 
-    def __init__(self) -> None:
+    def __init__(self, credit: int = 0) -> None:
         self.length = 0
+        self._credit = credit
         self._flows: dict[str, _Flow] = {}
         self._waiting: list[tuple[int, int, str]] = []
         """A heap with one item for each flow that has jobs. An item's time may be behind that of its flow."""
-        self._now = 0
+        self._earliest = 0
+        """The virtual time less the credit."""
         self._pushes = 0
         self._prune_at = _IDLE_FLOWS_KEPT
 
@@ -72,7 +77,7 @@ class FairQueue:
                 self._prune()
             flow = self._flows[job.flow] = _Flow()
         if not flow.lanes:
-            flow.used = max(flow.used, self._now)
+            flow.used = max(flow.used, self._earliest)
             self._enlist(job.flow, flow)
         lane = flow.lanes.get(kind)
         if lane is None:
@@ -88,7 +93,7 @@ class FairQueue:
             if start == flow.used or not self._waiting or flow.used < self._waiting[0][0]:
                 break
             self._enlist(name, flow)
-        self._now = flow.used
+        self._earliest = max(self._earliest, flow.used - self._credit)
         kind = next(iter(flow.lanes))
         lane = flow.lanes.pop(kind)
         job = lane.popleft()
@@ -113,6 +118,6 @@ class FairQueue:
 
     def _prune(self) -> None:
         self._flows = {
-            name: flow for name, flow in self._flows.items() if flow.lanes or flow.used > self._now
+            name: flow for name, flow in self._flows.items() if flow.lanes or flow.used > self._earliest
         }
         self._prune_at = _IDLE_FLOWS_KEPT + 2 * len(self._flows)

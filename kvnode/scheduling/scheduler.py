@@ -2,7 +2,8 @@
 
 A *flow* is a user, or else a connection. A request waits for a *turn* if the node has done enough work in
 this iteration of the event loop, so that heartbeats get through. A write also takes *seats* until the WAL has
-synced it, because the log cannot be reordered: a long backlog there would delay every flow alike.
+synced it, because the log cannot be reordered: a long backlog there would delay every flow alike. A request
+passes through many iterations and two syncs, so both get shorter while a light flow runs beside heavy ones.
 
 Invariant: turns and seats become free without the help of any other node or request. A turn lasts for one
 call, and a seat for one write to the local disk. Nodes therefore cannot deadlock on each other's capacity,
@@ -33,6 +34,8 @@ SEAT_TIMEOUT: Final[Seconds] = 1.0
 SYNC_S_PER_SEATS: Final[Seconds] = 0.0025
 SEATS_FACTOR_MAX: Final = 8.0
 """A disk gets `limits.WRITE_SEATS` for each `SYNC_S_PER_SEATS` of its fastest syncs, up to this factor."""
+LIGHT_LINGER: Final[Seconds] = 0.05
+"""Turns and seats stay reduced for one to two times this long after a light flow's request."""
 
 
 def request_work(operations: int, size_bytes: int) -> int:
@@ -60,8 +63,11 @@ class Scheduler:
         self._loop = loop
         self._meter = meter
         self._on_fatal = on_fatal
-        self.turns = FairQueue()
-        self.writes = FairQueue()
+        self.turns = FairQueue(limits.REQUESTS_WORK_MAX)
+        self.writes = FairQueue(limits.WRITE_SEATS)
+        self._divisor = 1
+        """Divides the work of a turn and the number of seats."""
+        self._has_seen_light = False
         self._is_scheduled = False
         self._start = meter.total
         """The meter's total when this iteration began."""
@@ -75,6 +81,18 @@ class Scheduler:
         self._is_seating = False
         """True while a write that has waited for its seats runs."""
         self._seat_timer: asyncio.TimerHandle | None = None
+
+    def on_light_request(self) -> None:
+        """Favor latency over throughput for a moment, because a light flow is running beside heavy ones."""
+        self._has_seen_light = True
+        if self._divisor == 1:
+            self._on_light_timer()
+
+    def _on_light_timer(self) -> None:
+        self._divisor = limits.LIGHT_FLOW_DIVISOR if self._has_seen_light else 1
+        if self._has_seen_light:
+            self._has_seen_light = False
+            self._loop.call_later(LIGHT_LINGER, self._on_light_timer)
 
     # ---- turns ---------------------------------------------------------------------------------------------
 
@@ -99,7 +117,9 @@ class Scheduler:
     @property
     def _has_turn(self) -> bool:
         done = self._meter.total - self._start
-        return max(done, self._owed_work) < limits.TURN_WORK and done < limits.REQUESTS_WORK_MAX
+        return (
+            max(done, self._owed_work) * self._divisor < limits.TURN_WORK and done < limits.REQUESTS_WORK_MAX
+        )
 
     @property
     def has_room(self) -> bool:
@@ -109,7 +129,9 @@ class Scheduler:
         """
         done = self._meter.total - self._start
         is_contended = self.turns.length > 0 and not self._is_in_turn
-        return done < limits.REQUESTS_WORK_MAX and (done < limits.TURN_WORK or not is_contended)
+        return done < limits.REQUESTS_WORK_MAX and (
+            not is_contended or done * self._divisor < limits.TURN_WORK
+        )
 
     def charge(self, work: int) -> None:
         """Count work that reads no rows, such as parsing or encoding."""
@@ -193,7 +215,7 @@ class Scheduler:
 
     @property
     def _has_seats(self) -> bool:
-        return self.seats < limits.WRITE_SEATS * self._seats_factor
+        return self.seats * self._divisor < limits.WRITE_SEATS * self._seats_factor
 
     def _watch_seats(self) -> None:
         if self._seat_timer is None:
@@ -218,7 +240,7 @@ class Scheduler:
     def _on_iteration(self) -> None:
         self._is_scheduled = False
         self._begin_iteration()
-        turn = limits.TURN_WORK
+        turn = limits.TURN_WORK // self._divisor
         self._owed_work = max(0, min(self._owed_work - turn, DEBT_TURNS_MAX * turn))
         while self.writes.length and self._has_seats and self.has_room:
             job = self.writes.pop()

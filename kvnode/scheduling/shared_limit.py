@@ -1,8 +1,10 @@
 """The one rule by which flows share a limit on held state (invariant 39).
 
-Any flow may use the whole limit. Above it, there is a reserve of an eighth for the flows that hold at most
-half of the average. A flow that has caused the shortage therefore cannot take the reserve, however many
-connections it is spread over.
+Any flow may use the whole limit. Above it, there is a reserve of an eighth for the flows that hold clearly
+less than the average. A flow that has caused the shortage therefore cannot take the reserve, however many
+connections it is spread over. A flow in the reserve must leave an eighth of what it holds free, so a second
+heavy flow leaves room for a third. That is the dynamic threshold of Choudhury and Hahne (IEEE/ACM
+Transactions on Networking, 1998).
 """
 
 from __future__ import annotations
@@ -18,7 +20,12 @@ def with_reserve(limit: int) -> int:
 
 def is_modest(held: int, total: int, flows: int) -> bool:
     """Return True if a flow that holds `held` may use the reserve, while `flows` flows hold `total`."""
-    return 2 * held * flows <= total
+    return 9 * held * flows <= 8 * total
+
+
+def with_margin(total: int, held: int) -> int:
+    """Return what must fit into a limit with its reserve, so that a modest flow may add to its `held`."""
+    return total + held // 8
 
 
 class SharedLimit:
@@ -43,10 +50,11 @@ class SharedLimit:
         """
         self._limit = limit
         total = self.total
-        return total + amount <= limit or (
-            total < max(limit, self._unreserved) + limit // 8
-            and is_modest(self.by_flow.get(flow, 0), total, len(self.by_flow))
-        )
+        if total + amount <= limit:
+            return True
+        held = self.by_flow.get(flow, 0)
+        has_room = with_margin(total, held) < max(limit, self._unreserved) + limit // 8
+        return has_room and is_modest(held, total, len(self.by_flow))
 
     def error(self, limit: int) -> Overloaded:
         """Return the error for a flow that `admits` has refused."""

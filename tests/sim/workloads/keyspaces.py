@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from types import SimpleNamespace
 from typing import Any
 
 import grpc.aio
@@ -35,6 +34,13 @@ WATCHERS = 3
 SLICE_S = 0.004
 RESPONSE_LOSS_PROBABILITY = 0.03
 """The probability that the leader's relay streams break between a write and its response."""
+
+
+def delay_slices(service: Any, delay_s: float) -> Any:
+    """Delay each slice of the large reads of a `KvService`, and return its `LargeReads`."""
+    large_reads = service._keyspaces.__self__._large_reads
+    large_reads._defer = partial(service.services.driver.loop.call_later, delay_s, large_reads._defer)
+    return large_reads
 
 
 class KeyspaceWorkload:
@@ -74,9 +80,7 @@ class KeyspaceWorkload:
         # Computation takes no virtual time. Without delays, no write would come between two slices of a read,
         # and no compaction would overtake a watch.
         later = self._world.loop.call_later
-        kv: Any = sim.node.kv
-        large_reads = kv._keyspaces.__self__._large_reads
-        large_reads._next_slice._loop = SimpleNamespace(call_soon=partial(later, SLICE_S))
+        delay_slices(sim.node.kv, SLICE_S)
         watches: Any = backend.watches
         watches._serve_streams = partial(
             later, self._watch_round_s, watches.driver.run, watches._serve_streams

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, suppress
 from functools import partial
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -22,6 +21,7 @@ from kvnode.memory_budget import MIB, SIZE_BYTES_MIN
 from kvnode.runtime.response_memory import Claim
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.etcd.caller import EtcdError, create
+from tests.sim.workloads.keyspaces import delay_slices
 
 
 @pytest.fixture(autouse=True)
@@ -118,11 +118,10 @@ async def test_large_reads_of_a_keyspace_wait_without_holding_memory(
         await etcd.put(key, bytes(MIB))
     # Computation takes no virtual time, so the reads overlap only if each slice is delayed.
     service: Any = cluster.node("n1").kv
-    large_reads = service._keyspaces.__self__._large_reads
-    large_reads._next_slice._loop = SimpleNamespace(call_soon=partial(cluster.loop.call_later, 0.01))
+    large_reads = delay_slices(service, 0.01)
     lists = [asyncio.ensure_future(etcd.list()) for _ in range(12)]
     await cluster.until(lambda: service.in_flight == len(lists))
-    assert sum(read.size_bytes for read in large_reads._queue) < 7 * MIB
+    assert sum(read.size_bytes for read in large_reads._reads) < 7 * MIB
     assert [len(response.kvs) for response in await asyncio.gather(*lists)] == [3] * len(lists)
 
 

@@ -15,12 +15,14 @@ from typing import Any
 import grpc
 import pytest
 
-from kvapi.v1 import kv_pb2, kv_pb2_grpc
+from kvapi.v1 import keyspaces_pb2, keyspaces_pb2_grpc, kv_pb2, kv_pb2_grpc
 from kvclient import AsyncClient
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.api import admission
+from kvnode.scheduling.scheduler import LIGHT_LINGER
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
-from tests.sim.directed.etcd.caller import Caller, create
+from tests.sim.directed.etcd.caller import ALL, NAME, Caller, create
+from tests.sim.directed.etcd.test_services import fill
 from tests.sim.directed.kvclient.test_independence import key_in, repeating
 from tests.sim.directed.steps import outcome
 from tests.sim.workloads.revocation import Admin
@@ -81,6 +83,57 @@ async def test_light_flow_waits_for_a_few_turns_and_not_for_the_backlog(
     async with flooding(lambda: call(request, timeout=5), callers) as outcomes:
         await cluster.until(lambda: outcomes["OK"] > 0)
         assert await slowest_s(cluster, stub_of(cluster, node, "light")) < 25 * TURN_S
+
+
+@on_simulated_cluster(nodes=1, work_unit_s=UNIT_S)
+async def test_turns_are_short_only_while_a_light_flow_runs_beside_heavy_ones(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    scheduler = cluster.node("n1").storage.scheduler
+    stubs = [stub_of(cluster, "n1", f"heavy{number}") for number in range(2)]
+    async with (
+        flooding(lambda: stubs[0].Put(PUT, timeout=5), 300) as first,
+        flooding(lambda: stubs[1].Put(PUT, timeout=5), 300),
+    ):
+        await cluster.until(lambda: first["OK"] > 1_000)
+        assert scheduler._divisor == 1
+        await slowest_s(cluster, stub_of(cluster, "n1", "light"), 1)
+        assert scheduler._divisor == limits.LIGHT_FLOW_DIVISOR
+        await asyncio.sleep(2.1 * LIGHT_LINGER)
+        assert scheduler._divisor == 1
+
+
+@on_simulated_cluster(nodes=1, work_unit_s=UNIT_S)
+async def test_large_read_of_a_keyspace_does_not_wait_for_those_of_another_flow(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    etcd = await create(cluster)
+    await fill(etcd, 200)
+    monkeypatch.setattr(rules, "KEYSPACE_SLICE_COST", 200)
+    admin = Admin(cluster)
+    request = keyspaces_pb2.KeyspaceRequest(
+        keyspace=NAME, range={**ALL, "count_only": True, "max_mod_revision": 1}
+    )
+    heavy: Any = keyspaces_pb2_grpc.KeyspacesStub(admin.channel("n1", "heavy"))
+    light: Any = keyspaces_pb2_grpc.KeyspacesStub(admin.channel("n1", "light"))
+    reads = [asyncio.ensure_future(heavy.Keyspace(request, timeout=20)) for _ in range(40)]
+    await light.Keyspace(request, timeout=20)
+    assert sum(each.done() for each in reads) < 10
+    await asyncio.gather(*reads)
+
+
+@on_simulated_cluster(nodes=1)
+async def test_slow_flush_throttles_eventual_writes_before_their_room_is_full(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    storage = cluster.node("n1").storage
+    storage.flusher._committed_bytes = 1e6
+    storage.flusher._committing = 1.0
+    async with storage.flusher.lock:
+        storage.space.log.eventual_bytes += 9 * storage.space.layout.eventual_bytes // 10
+        await cluster.until(lambda: storage.driver.throttle.bytes_per_s > 0)
+        await kv.put("key", "v", consistency="eventual")
+    await cluster.until(lambda: not storage.driver.throttle.bytes_per_s)
 
 
 @on_simulated_cluster(nodes=1, work_unit_s=UNIT_S)
@@ -193,7 +246,7 @@ async def test_flow_keeps_room_for_eventual_writes_while_another_fills_the_backl
         puts = [kv_pb2.PutRequest(key_text=f"{flow}{at}", consistency=EVENTUAL) for at in range(count)]
         return [await outcome(stub.Put(put, timeout=5)) for put in puts].count("OK")
 
-    assert [await accepted("heavy", 100), await accepted("light", 100)] == [80, 10]
+    assert [await accepted(flow, 100) for flow in ("first", "second", "third")] == [80, 9, 1]
 
 
 @on_simulated_cluster(nodes=4)

@@ -138,16 +138,16 @@ async def test_running_read_does_not_continue_during_the_deletion(
 ) -> None:
     etcd = await filled(cluster)
     monkeypatch.setattr(rules, "KEYSPACE_SLICE_COST", 1)
-    monkeypatch.setattr(rules, "KEYSPACE_SLICE_COST", 1)
     with monkeypatch.context() as patch:
         turns: list[Any] = []
-        patch.setattr("kvnode.etcd.operations.LargeReads._schedule", lambda reads: turns.append(reads))
+        patch.setattr("kvnode.etcd.operations.LargeReads.add", lambda *arguments: turns.append(arguments))
         read = asyncio.ensure_future(etcd.call("Range", **RANGE, revision=REVISION - 1))
         await cluster.until(lambda: turns)
         delete = await steps.begin(cluster, etcd.call("DeleteRange", **RANGE))
     group = cluster.nodes["n1"].group
     assert group is not None
-    group.run(turns[0]._schedule)
+    reads, waiting = turns[0]
+    group.run(lambda: reads.add(waiting))
     await asyncio.sleep(0.5)
     steps.is_paused = False
     assert keys_of((await read).kvs) == KEYS

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from functools import partial
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -22,6 +20,7 @@ from kvnode.security import rbac
 from kvnode.types import STRONG
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.etcd.caller import ALL, NAME, Caller, EtcdError, create, keyspace_on
+from tests.sim.workloads.keyspaces import delay_slices
 from tests.sim.workloads.revocation import Admin
 from tests.support.keyspaces import put_op
 
@@ -201,15 +200,13 @@ async def test_large_reads_of_one_user_do_not_starve_a_smaller_read_of_another(
     stub: Any = keyspaces_pb2_grpc.KeyspacesStub(admin.channel("n1", "other"))
     monkeypatch.setattr(limits, "RESPONSES_SIZE_BYTES_MAX", 400_000)
     # Computation takes no virtual time, so the reads overlap only if each slice is delayed.
-    service: Any = cluster.node("n1").kv
-    large_reads = service._keyspaces.__self__._large_reads
-    large_reads._next_slice._loop = SimpleNamespace(call_soon=partial(cluster.loop.call_later, 0.05))
+    large_reads = delay_slices(cluster.node("n1").kv, 0.05)
     lists = [asyncio.ensure_future(etcd.list()) for _ in range(12)]
     await asyncio.sleep(0.01)
     request = keyspaces_pb2.KeyspaceRequest(keyspace=NAME, range={**ALL, "keys_only": True})
     assert len((await stub.Keyspace(request, metadata=token.metadata, timeout=10)).range.kvs) == 1_500
     assert sum(each.done() for each in lists) <= 2
-    sizes = sorted(read.size_bytes for read in large_reads._queue)
+    sizes = sorted(read.size_bytes for read in large_reads._reads)
     assert sizes[0] == sizes[-2], "only the largest list may grow"
     await asyncio.gather(*lists)
 
