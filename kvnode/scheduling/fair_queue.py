@@ -4,10 +4,11 @@ This is start-time fair queuing (Goyal, Vin and Cheng, SIGCOMM 1996, section 2),
 only after the job has run.
 
 A flow without waiting jobs may fall behind the virtual time by a fixed credit. A client with a limited number
-of calls leaves the queue while its calls run, and would otherwise lose its share for that time.
+of calls leaves the queue while its calls run, and would otherwise lose its share for that time. A flow runs
+several small jobs in a row, up to a *quantum*, so that their responses share a write to the socket.
 
 Invariant: no flow starts before one that has its full credit. The next job of a flow without waiting jobs
-therefore waits for at most one job of each other flow, unless its own earlier jobs have used up credit.
+therefore waits for at most one quantum of each other flow, unless its own jobs have used up credit.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from typing import Final
 from kvnode.observability.stages import UNTIMED, Timeline
 
 _IDLE_FLOWS_KEPT: Final = 64
+_QUANTA_PER_CREDIT: Final = 16
 
 
 class Job:
@@ -62,8 +64,10 @@ class FairQueue:
         self.length = 0
         self._credit = credit
         self._flows: dict[str, _Flow] = {}
-        self._waiting: list[tuple[int, int, str]] = []
-        """A heap with one item for each flow that has jobs. An item's time may be behind that of its flow."""
+        self._current: _Flow | None = None
+        self._quantum_ends = 0
+        self._waiting: list[tuple[int, int, _Flow]] = []
+        """A heap of the other flows that have jobs. An item's time may be behind that of its flow."""
         self._earliest = 0
         """The virtual time less the credit."""
         self._pushes = 0
@@ -78,7 +82,7 @@ class FairQueue:
             flow = self._flows[job.flow] = _Flow()
         if not flow.lanes:
             flow.used = max(flow.used, self._earliest)
-            self._enlist(job.flow, flow)
+            self._enlist(flow)
         lane = flow.lanes.get(kind)
         if lane is None:
             lane = flow.lanes[kind] = deque()
@@ -87,24 +91,33 @@ class FairQueue:
 
     def pop(self) -> Job:
         """Remove and return the next job. The queue must not be empty."""
-        while True:
-            start, _, name = heappop(self._waiting)
-            flow = self._flows[name]
-            if start == flow.used or not self._waiting or flow.used < self._waiting[0][0]:
-                break
-            self._enlist(name, flow)
-        self._earliest = max(self._earliest, flow.used - self._credit)
-        kind = next(iter(flow.lanes))
-        lane = flow.lanes.pop(kind)
+        flow = self._current
+        if flow is None or flow.used >= self._quantum_ends:
+            flow = self._begin_quantum()
+        lanes = flow.lanes
+        kind = next(iter(lanes))
+        lane = lanes[kind]
         job = lane.popleft()
-        if lane:
-            flow.lanes[kind] = lane
-        if flow.lanes:
-            self._enlist(name, flow)
+        if not lane or len(lanes) > 1:
+            del lanes[kind]
+            if lane:
+                lanes[kind] = lane
+        self._current = flow if lanes else None
         self.length -= 1
         if not self.length:
             self._flows.clear()
         return job
+
+    def _begin_quantum(self) -> _Flow:
+        if self._current is not None:
+            self._enlist(self._current)
+        start, _, flow = heappop(self._waiting)
+        while start != flow.used and self._waiting and flow.used >= self._waiting[0][0]:
+            self._enlist(flow)
+            start, _, flow = heappop(self._waiting)
+        self._earliest = max(self._earliest, flow.used - self._credit)
+        self._quantum_ends = flow.used + self._credit // _QUANTA_PER_CREDIT
+        return flow
 
     def charge(self, name: str, cost: int) -> None:
         """Count the service that a flow has had. Service without contention does not count."""
@@ -112,9 +125,9 @@ class FairQueue:
         if flow is not None:
             flow.used += cost
 
-    def _enlist(self, name: str, flow: _Flow) -> None:
+    def _enlist(self, flow: _Flow) -> None:
         self._pushes += 1
-        heappush(self._waiting, (flow.used, self._pushes, name))
+        heappush(self._waiting, (flow.used, self._pushes, flow))
 
     def _prune(self) -> None:
         self._flows = {

@@ -73,6 +73,8 @@ class Scheduler:
         """The meter's total when this iteration began."""
         self._lock_work = 0
         """The part of the work since `_start` that checks of locks have done."""
+        self._estimated_work = 0
+        """The part of the work since `_start` that `charge_request` has counted."""
         self._owed_work = 0
         """The work of `charge_request`. Each iteration deducts one turn from it, as in a leaky bucket."""
         self._is_in_turn = False
@@ -110,6 +112,7 @@ class Scheduler:
         Later turns are shorter by this work, because most of it happens outside the request's own turn.
         """
         self._owed_work += work
+        self._estimated_work += work
         self._meter.total += work
         if not self._is_in_turn:
             self.turns.charge(flow, work)
@@ -125,13 +128,14 @@ class Scheduler:
     def has_room(self) -> bool:
         """True if a request that has started may read rows now. One read index can release thousands.
 
-        While others wait, a request that continues outside its own turn gets no more than a turn would.
+        While others wait, the requests that continue outside their own turns read no more than a turn would.
+        Their starts have paid for the responses, so cheap reads do not wait a second time.
         """
         done = self._meter.total - self._start
         is_contended = self.turns.length > 0 and not self._is_in_turn
-        return done < limits.REQUESTS_WORK_MAX and (
-            not is_contended or done * self._divisor < limits.TURN_WORK
-        )
+        if is_contended and (done - self._estimated_work) * self._divisor >= limits.TURN_WORK:
+            return False
+        return done < limits.REQUESTS_WORK_MAX
 
     def charge(self, work: int) -> None:
         """Count work that reads no rows, such as parsing or encoding."""
@@ -236,6 +240,7 @@ class Scheduler:
     def _begin_iteration(self) -> None:
         self._start = self._meter.total
         self._lock_work = 0
+        self._estimated_work = 0
 
     def _on_iteration(self) -> None:
         self._is_scheduled = False

@@ -28,10 +28,10 @@ def test_flow_that_was_away_catches_up_by_at_most_the_credit() -> None:
     assert serve(queue, 20).count("b") == 10
 
 
-def test_new_flow_waits_for_one_job_of_a_flow_that_is_catching_up() -> None:
+def test_new_flow_waits_for_one_quantum_of_a_flow_that_is_catching_up() -> None:
     queue = FairQueue(credit=40)
     push(queue, "a", 100)
     serve(queue, 50)
     push(queue, "b", 100)
     push(queue, "c", 1)
-    assert serve(queue, 2) == "bc"
+    assert serve(queue, 3) == "bbc"

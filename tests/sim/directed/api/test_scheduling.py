@@ -108,18 +108,30 @@ async def test_large_read_of_a_keyspace_does_not_wait_for_those_of_another_flow(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     etcd = await create(cluster)
-    await fill(etcd, 200)
-    monkeypatch.setattr(rules, "KEYSPACE_SLICE_COST", 200)
+    await fill(etcd, 1_000)
+    monkeypatch.setattr(rules, "KEYSPACE_SLICE_COST", 100)
     admin = Admin(cluster)
-    request = keyspaces_pb2.KeyspaceRequest(
-        keyspace=NAME, range={**ALL, "count_only": True, "max_mod_revision": 1}
-    )
+    request = keyspaces_pb2.KeyspaceRequest(keyspace=NAME, range={**ALL, "keys_only": True})
     heavy: Any = keyspaces_pb2_grpc.KeyspacesStub(admin.channel("n1", "heavy"))
     light: Any = keyspaces_pb2_grpc.KeyspacesStub(admin.channel("n1", "light"))
-    reads = [asyncio.ensure_future(heavy.Keyspace(request, timeout=20)) for _ in range(40)]
+    reads = [asyncio.ensure_future(heavy.Keyspace(request, timeout=20)) for _ in range(20)]
+    await asyncio.sleep(TURN_S)
     await light.Keyspace(request, timeout=20)
-    assert sum(each.done() for each in reads) < 10
+    assert sum(each.done() for each in reads) < 3
     await asyncio.gather(*reads)
+
+
+@on_simulated_cluster(work_unit_s=UNIT_S)
+async def test_get_waits_for_a_turn_only_once(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """A get continues when its read index arrives, while the gets behind it use up every turn."""
+    turns = cluster.node("n1").storage.scheduler.turns
+    kinds = set()
+    stub = stub_of(cluster, "n1", "heavy")
+    async with flooding(lambda: stub.Get(kv_pb2.GetRequest(key=b"k"), timeout=5), 600) as outcomes:
+        while outcomes["OK"] < 1_200:
+            kinds |= {kind for flow in turns._flows.values() for kind in flow.lanes}
+            await asyncio.sleep(TURN_S / 4)
+    assert kinds == {"get"}
 
 
 @on_simulated_cluster(nodes=1)
