@@ -123,6 +123,11 @@ are not rejected, because the leader needs them in order to reduce that peer's b
 """
 PENDING_EVENTUAL_SIZE_BYTES_MAX = 64 * 1024 * 1024
 """The same limit for the size of those writes, which stay in memory."""
+PENDING_PACED_SIZE_BYTES_MAX = 12 * 1024 * 1024
+"""The pending writes that a node accepts for a shard while they are entering its log.
+
+They enter it in order, so a longer backlog would delay the strong reads of every flow's own writes.
+"""
 PENDING_EVENTUAL_PER_KEY_MAX = 4_096
 """The pending writes of a key above which a node accepts no more. A read combines them all in one step.
 

@@ -13,7 +13,7 @@ WAL_FORMAT: Final = 2
 """The layout of `storage.frame`. A directory with another one is refused instead of being called corrupt."""
 STORE_FRAGMENT_SIZE_BYTES: Final = 4_072
 """The layout of `storage.fragments`. With its checksums and LMDB's header, a fragment fills 4 KiB."""
-FROZEN_LOGS_CHECKSUM: Final = 0x1CB4A688
+FROZEN_LOGS_CHECKSUM: Final = 0x7CD83A81
 """The CRC-32 of the newest `effects.txt` in tests/frozen/. It stands for the rules that are not constants."""
 
 # ---- keys and time -----------------------------------------------------------------------------------------

@@ -312,6 +312,20 @@ class ClientSeen:
                 if key is not None:
                     seen.add_awaited(position, key)
 
+    def token_for(self, prefix: bytes) -> bytes:
+        """Return a session token with which a read of the prefix sees all of the client's own writes."""
+        token = kv_pb2.SessionToken()
+        with self._mutex:
+            for shard, seen in self._shards.items():
+                position = token.positions.add(
+                    shard=shard, generation=seen.generation, revision=seen.revision
+                )
+                for name, node in seen.nodes.items():
+                    if writes := [write for key, write in node.own.items() if key.startswith(prefix)]:
+                        incarnation, sequence = max(writes)
+                        position.origins.add(node=name, incarnation=incarnation, sequence=sequence)
+        return token.SerializeToString()
+
     def fill_get(self, request: kv_pb2.GetRequest, shard: int) -> None:
         """Let a strong get name the client's pending writes of its key."""
         key: bytes = request.key

@@ -256,9 +256,9 @@ class DeleteResult:
     found: bool | None
     """True if the key existed, or None if the delete cannot know that.
 
-    An eventual delete never knows it. A strong delete does not know it if the key is not in the log while an
-    eventual write of it by the same client or session is still pending, for example on a failed node.
-    A session's token cannot name keys, so while it has such writes, this may affect other missing keys too.
+    An eventual delete never knows it. A strong delete does not know it while an eventual
+    write of the key by the same client or session is still pending, for example on a failed node.
+    A session's token cannot name keys, so while it has such writes, this may affect other keys too.
     """
     revision: int
     """The log index of the delete. It is 0 for an eventual delete."""
@@ -280,7 +280,7 @@ class DeleteCount(int):
     eventual deletion counts the keys for which it has sent a delete.
 
     Attributes:
-        exact: False if the number of keys that the client could read before may differ. That is so after an
+        exact: False if the number of keys that a strong read would have found may differ. That is so after an
             eventual deletion, and after a strong one that has also replaced pending eventual writes of its
             client or session, for example on a failed node. All the keys are deleted in either case.
     """

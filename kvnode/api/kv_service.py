@@ -53,6 +53,7 @@ from kvnode.runtime.request_context import UNACCOUNTED, RequestContext, time_to_
 from kvnode.runtime.response_memory import Claim, ResponseMemory
 from kvnode.runtime.tasks import Step
 from kvnode.scheduling.scheduler import request_work, response_work, seats_for
+from kvnode.shard.keyspace.requests import operations_of
 from kvnode.transactions.coordinators import Coordinators
 from kvnode.transactions.transaction import Transaction
 from kvnode.types import EVENTUAL, STRONG, Seconds
@@ -359,6 +360,11 @@ class _Request(Expiring):
             self._call.on_cancel = self.cancel
             context.is_nonblocking = self._call.headers.is_nonblocking and _may_be_nonblocking(request)
             _describe(context.timeline, request, context.hops)
+            if isinstance(request, KeyspaceRequest) and request.txn is not None:
+                # A small message is not counted before it is parsed.
+                operations = len(operations_of(request)) - 1
+                context.seats = max(context.seats, seats_for(operations, 0))
+                self._work = max(self._work, request_work(operations, 0))
             if not context.hops:
                 services.activity.on_request(request, context.user)
             self._start()

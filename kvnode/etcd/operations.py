@@ -296,6 +296,11 @@ class ReadKeys(KeyspaceRead):
         """The size of the unfinished response."""
         return 0 if self._run is None else self._run.evaluation.size_bytes
 
+    @property
+    def is_expired(self) -> bool:
+        """True if the next slice would only report that the deadline has passed."""
+        return self.services.driver.time() >= max(self.deadline, self.context.caller_deadline)
+
     def first_rows(self) -> RowSet:
         """Return the rows of single keys. Those of scans are loaded slice by slice."""
         return rows_of_keys(self.request, 0)
@@ -337,7 +342,7 @@ class ReadKeys(KeyspaceRead):
         assert run is not None
         self._run = None
         replica = run.replica
-        if self.services.driver.time() >= max(self.deadline, self.context.caller_deadline):
+        if self.is_expired:
             raise KeyspaceError(
                 f"the deadline expired after {run.evaluation.size_bytes} bytes of the range were read; "
                 "read it in pages with a limit",
@@ -459,7 +464,8 @@ class LargeReads:
     """The reads that need several slices. Each slice is a turn in the `Scheduler`.
 
     While their responses exceed a memory limit together, only the largest read continues, and the reads that
-    hold nothing or whose flows hold little. The others wait until a read ends.
+    hold nothing or whose flows hold little. The others wait until a read ends or shrinks, so the largest
+    one never waits.
     """
 
     def __init__(self, scheduler: Scheduler, memory: MemoryBudget) -> None:
@@ -484,17 +490,25 @@ class LargeReads:
         """Stop counting a read that has ended or starts again."""
         if read in self._reads:
             del self._reads[read]
-            blocked = self._blocked
-            self._blocked = []
-            for each, stage in blocked:
-                if each in self._reads:
-                    each.context.timeline.enter(stage)
-                    self.add(each)
+            self._wake()
+
+    def _wake(self) -> None:
+        blocked = self._blocked
+        self._blocked = []
+        for read, stage in blocked:
+            if read in self._reads:
+                read.context.timeline.enter(stage)
+                self.add(read)
 
     def _on_turn(self, read: ReadKeys) -> None:
-        if read in self._reads and self._may_grow(read):
+        if read not in self._reads:
+            return
+        size_bytes = read.size_bytes
+        if read.is_expired or self._may_grow(read):
             read.take_turn()
-        elif read in self._reads:
+            if read.size_bytes < size_bytes:  # A sorted read has dropped rows, so another may be the largest.
+                self._wake()
+        else:
             self._blocked.append((read, read.context.timeline.current))
             read.context.timeline.enter(RESPONSE_WAIT)
 

@@ -41,7 +41,7 @@ from kvnode.shard.space_budget import Growth
 from kvnode.space.accounting import Space
 from kvnode.space.log_budget import pending_totals
 from kvnode.storage.long_keys import LONG_KEY_FACTOR, LONG_KEY_SIZE_BYTES_MIN
-from kvnode.types import Change, Hlc, Index, NodeName, Shard
+from kvnode.types import Change, Hlc, Index, NodeName, Seconds, Shard
 
 ADDS: Final = Growth.ADDS
 ROW_SIZE_BYTES: Final = 64
@@ -50,6 +50,19 @@ RESTORING_MESSAGE: Final = (
     "the cluster was restored and accepts writes only when all replicas are in place: start the other nodes "
     "with empty data directories, or remove the nodes that will not return; see kvctl node list"
 )
+SEQUENCING_STALL: Final[Seconds] = 1.0
+"""After this time without progress, a shard's eventual writes no longer keep pace with its log."""
+
+
+class _Accepted:
+    """The eventual writes of one shard that this node has accepted, and that may still be pending."""
+
+    def __init__(self, shard: Shard) -> None:
+        self.writes: deque[tuple[int, str, int]] = deque()
+        """The sequence number and the flow of each write, and the bytes that it has added to `paced`."""
+        self.paced = SharedLimit("bytes of eventual writes are waiting to be committed", shard=shard)
+        self.sequenced_at: Seconds = -SEQUENCING_STALL
+        """The time at which one of the writes was last found in the log."""
 
 
 class Proposer:
@@ -76,8 +89,7 @@ class Proposer:
         self._memory = memory
         self._is_rejected = is_rejected
         self._pending = SharedLimit("eventual writes are pending", node=me)
-        self._accepted: dict[Shard, deque[tuple[int, str]]] = {}
-        """The sequence number and the flow of each write that `_pending` counts."""
+        self._accepted: dict[Shard, _Accepted] = {}
         self.serving = True
         self.refusal = ""
         """The reason for rejecting all data requests, or an empty string. See `membership.split_restore`."""
@@ -265,8 +277,13 @@ class Proposer:
         now = self.driver.time()
         replica.pending_writes.coalesce(now)
         self._check_backlog(replica.pending_writes, key, context.flow)
+        size_bytes = len(key) + (len(change) if isinstance(change, bytes) else 0)
+        accepted = self._accepted_by(replica.shard, now)
+        # Without a majority, the backlog may grow to its own limit, and it does not count here later either.
+        paced_bytes = size_bytes if now < accepted.sequenced_at + SEQUENCING_STALL else 0
+        if paced_bytes:
+            accepted.paced.check(context.flow, limits.PENDING_PACED_SIZE_BYTES_MAX)
         if change is not None:
-            size_bytes = len(key) + (len(change) if isinstance(change, bytes) else 0)
             self._check_space(replica, ADDS, size_bytes * copies + _link_bytes(len(key)))
         else:
             is_first = self._frees(replica, key) and not replica.pending_writes.count_at_key(key)
@@ -277,25 +294,26 @@ class Proposer:
         timeline.enter(WAL_QUEUE)
         preceding = session.preceding(seen, self._me)
         replica.accept(key, change, above, waiter, now, timeline.traceparent, ttl, preceding, acks > 1)
-        self._on_accepted(replica, context.flow)
+        accepted.writes.append((replica.pending_writes.numbered, context.flow, paced_bytes))
+        accepted.paced.add(context.flow, paced_bytes)
+        self._pending.add(context.flow)
         self.driver.wake(replica.shard)
 
-    def _on_accepted(self, replica: Replica, flow: str) -> None:
-        """Attribute the replica's latest pending write to a flow."""
-        accepted = self._accepted.get(replica.shard)
+    def _accepted_by(self, shard: Shard, now: Seconds) -> _Accepted:
+        """Return the shard's writes that are not in its log yet. Coalesced writes count until then."""
+        accepted = self._accepted.get(shard)
         if accepted is None:
-            accepted = self._accepted[replica.shard] = deque()
-        accepted.append((replica.pending_writes.numbered, flow))
-        self._pending.add(flow)
-        self._forget_sequenced(replica.shard)
-
-    def _forget_sequenced(self, shard: Shard) -> None:
-        """Stop counting the shard's writes that are in its log. Coalesced writes count until then."""
-        accepted = self._accepted[shard]
+            accepted = self._accepted[shard] = _Accepted(shard)
         replica = self._replicas.get(shard)
         sequenced = EVERYTHING if replica is None else replica.machine.eventual.sequenced[replica.me]
-        while accepted and (accepted[0][0] <= sequenced or len(accepted) > limits.PENDING_EVENTUAL_MAX):
-            self._pending.release(accepted.popleft()[1])
+        writes = accepted.writes
+        if writes and writes[0][0] <= sequenced:
+            accepted.sequenced_at = now
+        while writes and (writes[0][0] <= sequenced or len(writes) > limits.PENDING_EVENTUAL_MAX):
+            _, flow, paced_bytes = writes.popleft()
+            self._pending.release(flow)
+            accepted.paced.release(flow, paced_bytes)
+        return accepted
 
     def _check_backlog(self, pending: PendingWrites, key: bytes, flow: str) -> None:
         """Raise `Overloaded` if the key, its shard or this node has too many pending eventual writes.
@@ -308,7 +326,7 @@ class Proposer:
             scope = self._full_scope(pending, with_reserve(pending.size), with_reserve(pending.size_bytes))
             if scope:
                 for shard in self._accepted:
-                    self._forget_sequenced(shard)
+                    self._accepted_by(shard, self.driver.time())
                 # The writes of other nodes count as one more flow.
                 held = self._pending.by_flow.get(flow, 0)
                 total = pending_totals(self._replicas.values())[0]

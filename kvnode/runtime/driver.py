@@ -148,6 +148,11 @@ class Driver:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due: Seconds = 0.0
         self._is_apply_paused = False
+        self._behind: dict[Shard, None] = {}
+        """The shards that this node leads, and whose committed entries the last drain has not all applied."""
+        self._synced_seats = 0
+        self._seats_until: dict[Shard, Index] = {}
+        """The indexes that must be applied before `_synced_seats` are freed."""
         self._yields_left = 0
         self._yield_until: Seconds = 0.0
         self._stalled = False
@@ -183,7 +188,7 @@ class Driver:
         self.hurry()
 
     def hold_seats(self, seats: int) -> None:
-        """Keep the scheduler's seats for a write until the next batch is durable."""
+        """Keep a write's seats until the next batch is durable, and a backlog before it is applied."""
         self._next.seats += seats
         self._schedule()
 
@@ -198,7 +203,7 @@ class Driver:
         """Drain a replica for the last time before it is removed from this node."""
         ready = self.replicas[shard].ready(self.time())
         self._collect(shard, self.replicas[shard], ready, self._outbox())
-        for table in (self._dirty, self._deadlines, self._roles):
+        for table in (self._dirty, self._deadlines, self._roles, self._behind):
             table.pop(shard, None)
         self._schedule()
 
@@ -309,6 +314,10 @@ class Driver:
             if ready.settled:
                 self._on_settled(shard, ready.settled)
             self._collect(shard, replica, ready, outbox)
+            if ready.more and replica.is_leader and not self._is_apply_paused:
+                self._behind[shard] = None
+            elif self._behind:
+                self._behind.pop(shard, None)
             if ready.more and replica.may_apply:
                 unfinished.append(shard)
             elif ready.more and not self._is_apply_paused:
@@ -319,6 +328,8 @@ class Driver:
             ended = self.times.clock()
             self._yields_left = YIELD_ITERATIONS
             self._yield_until = ended + YIELD_TIME_SHARE * (ended - began)
+        if self._synced_seats:
+            self._maybe_free_seats()
         self._start_write()
         outbox.pump()
         if self._deadlines and (self._timer is None or earliest < self._timer_due):
@@ -480,7 +491,10 @@ class Driver:
         for token in batch.waiters:
             resolve(token, None)
         if batch.seats:
-            self._on_seats_free(batch.seats, 0.0 if self.throttle.bytes_per_s else self._log.sync_s)
+            if not self._synced_seats:
+                self._seats_until = {shard: self.replicas[shard].raft.commit for shard in self._behind}
+            self._synced_seats += batch.seats
+            self._maybe_free_seats()
         if eventual:
             self._outbox().want_eventual(at_once=led_elsewhere)
         if self._idle_waiters and not self._has_work:
@@ -488,6 +502,15 @@ class Driver:
             self._idle_waiters = []
             for waiter in waiters:
                 resolve(waiter, None)
+
+    def _maybe_free_seats(self) -> None:
+        """Free the synced seats, unless applying is behind. Its backlog would delay all flows alike."""
+        seats = self._synced_seats
+        for shard, index in self._seats_until.items():
+            if shard in self._behind and self.replicas[shard].applied < index:
+                seats = 0  # The call still tells the scheduler that the disk does not hang.
+        self._synced_seats -= seats
+        self._on_seats_free(seats, 0.0 if self.throttle.bytes_per_s else self._log.sync_s)
 
     def _on_out_of_space(self, batch: WalBatch, error: OutOfSpace) -> None:
         self.set_out_of_space(True, str(error))

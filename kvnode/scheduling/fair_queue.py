@@ -52,7 +52,7 @@ class Job:
 
 class _Flow:
     def __init__(self) -> None:
-        self.used = 0
+        self.used = 0.0
         """The virtual time at which the flow's next job starts."""
         self.lanes: dict[str, deque[Job]] = {}
 
@@ -65,10 +65,10 @@ class FairQueue:
         self._credit = credit
         self._flows: dict[str, _Flow] = {}
         self._current: _Flow | None = None
-        self._quantum_ends = 0
-        self._waiting: list[tuple[int, int, _Flow]] = []
+        self._quantum_ends = 0.0
+        self._waiting: list[tuple[float, int, _Flow]] = []
         """A heap of the other flows that have jobs. An item's time may be behind that of its flow."""
-        self._earliest = 0
+        self._earliest = 0.0
         """The virtual time less the credit."""
         self._pushes = 0
         self._prune_at = _IDLE_FLOWS_KEPT
@@ -124,6 +124,9 @@ class FairQueue:
         flow = self._flows.get(name)
         if flow is not None:
             flow.used += cost
+            # Time must also pass while only new flows are served, or they would starve the older ones. It
+            # passes at half of a flow's share, so that waiting flows still get ahead of it by the credit.
+            self._earliest += cost / (2 * (len(self._waiting) + 1))
 
     def _enlist(self, flow: _Flow) -> None:
         self._pushes += 1

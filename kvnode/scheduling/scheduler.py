@@ -6,8 +6,9 @@ synced it, because the log cannot be reordered: a long backlog there would delay
 passes through many iterations and two syncs, so both get shorter while a light flow runs beside heavy ones.
 
 Invariant: turns and seats become free without the help of any other node or request. A turn lasts for one
-call, and a seat for one write to the local disk. Nodes therefore cannot deadlock on each other's capacity,
-and a request that waits for a lock, a leader or a peer holds up no other.
+call, and a seat for one write to the local disk and the applying of what is already committed. Nodes
+therefore cannot deadlock on each other's capacity, and a request that waits for a lock, a leader or a peer
+holds up no other.
 """
 
 from __future__ import annotations

@@ -365,7 +365,7 @@ class ReadSet:
                 version = self._version(operation.delete.key)
                 self._reserve_write(operation.delete.key, 0, version)
                 found = version is not None and version.value is not None
-                is_unknown = operation.delete.overtakes and not found
+                is_unknown = operation.delete.overtakes
                 result = BatchResult(
                     delete=DeleteResponse(found=found, found_unknown=is_unknown, revision=revision)
                 )

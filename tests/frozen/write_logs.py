@@ -122,6 +122,9 @@ def keys(log: Recorder) -> None:
     _fill(log, _keys(5, b"p/"))
     log.do("of a page", delete_prefix={"prefix": b"p/", "limit": 3})
     log.do("of the rest", delete_prefix={"prefix": b"p/", "start": b"p/00003", "limit": 3})
+    _fill(log, [b"overtaken"])
+    overtaking = [{"delete": {"key": key, "overtakes": True}} for key in (b"overtaken", b"missing")]
+    log.do("that overtakes writes", transact={"part": {"then": overtaking}})
     log.do("that overtakes a write", delete_prefix={"prefix": b"p/", "limit": 3, "overtakes": True})
     log.do(collect={"horizon": log.machine.applied - 1})
     log.do(configure={"voters": ["n1", "n2"], "outgoing": ["n1"], "learners": ["n3"]})

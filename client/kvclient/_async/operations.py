@@ -21,7 +21,7 @@ from kvclient._lease_requests import LeaseHandle, expiring, required_ttl_ms
 from kvclient._namespace import ROOT, Namespace
 from kvclient._requests import Call, consistency_of, invalid, quoted, read_consistency
 from kvclient._reservation import Reservation
-from kvclient.errors import Conflict, DeadlineExceeded, KvError
+from kvclient.errors import Conflict, DeadlineExceeded, KvError, SessionInvalid
 from kvclient.types import (
     Consistency,
     ConsistencyLike,
@@ -467,7 +467,8 @@ class AsyncOperations:
             all_keys: Must be True if, and only if, `prefix` is empty. This guards against accidents. In a
                 namespace it selects only the keys that start with the namespace's prefix.
             consistency: "strong" or "eventual", as for `put`. An eventual deletion works without a leader,
-                but is much slower, because the client lists the keys and deletes each of them.
+                but is much slower, because the client lists the keys and deletes each of them. It needs a
+                replica that has the client's own writes.
             on_progress: A function that receives the number of keys deleted so far, after each page.
             timeout: Seconds for each page of keys. None uses the client's default.
 
@@ -489,15 +490,9 @@ class AsyncOperations:
         if resolved is Consistency.STRONG:
             pages = bulk.delete_pages(self._execute, full_prefix, timeout)
         else:
-            is_session = self._default_read is Consistency.SESSION
-            read_page = partial(
-                self.range_page,
-                prefix=prefix,
-                limit=requests.RANGE_LIMIT_MAX,
-                keys_only=True,
-                consistency=Consistency.SESSION if is_session else Consistency.EVENTUAL,
-                timeout=timeout,
-            )
+            # A session attaches its own token instead.
+            token = self._context.seen.token_for(full_prefix)
+            read_page = partial(self._list_page, prefix, token, timeout)
             pages = bulk.delete_listed(
                 read_page, partial(self.delete_many, consistency=resolved, timeout=timeout)
             )
@@ -507,6 +502,30 @@ class AsyncOperations:
             if on_progress is not None:
                 on_progress(deleted)
         return deleted
+
+    async def _list_page(
+        self, prefix: StrOrBytes, token: bytes, timeout: Duration | None, page_token: bytes
+    ) -> types.RangePage:
+        """Read a page of keys from any replica that has the writes of `token`."""
+        call = requests.range_call(
+            prefix,
+            None,
+            None,
+            Consistency.SESSION,
+            None,
+            limit=requests.RANGE_LIMIT_MAX,
+            page_token=page_token,
+            keys_only=True,
+        )
+        self._namespace.add_to_bounds(call.request)
+        call.request.session = token
+        try:
+            return decoding.range_page_from(await self._execute(call, timeout), self.prefix)
+        except SessionInvalid:
+            if not token or self._default_read is Consistency.SESSION:
+                raise
+        # The client's writes were lost with their node, or the cluster has been restored.
+        return await self._list_page(prefix, b"", timeout, page_token)
 
     async def expire(self, key: StrOrBytes, ttl: Duration, *, timeout: Duration | None = None) -> bool:
         """Give a key a new TTL, which replaces its TTL or lease. The value is not sent again.

@@ -93,7 +93,7 @@ def delete_many(
         if isinstance(result, KvError):
             raise result
     if consistency is Consistency.EVENTUAL:  # An eventual delete does not report whether it found the key.
-        return DeleteCount(len(calls), exact=not calls)
+        return DeleteCount(len(calls), exact=False)
     is_exact = not any(result.found_unknown for result in results)
     return DeleteCount(sum(result.found for result in results), is_exact)
 

@@ -22,7 +22,7 @@ from kvclient._sync.context import ClientContext
 from kvclient._sync.put_leases import lease_id
 from kvclient._sync.transaction import OptimisticTransaction
 from kvclient._sync.txn import Txn
-from kvclient.errors import Conflict, DeadlineExceeded, KvError
+from kvclient.errors import Conflict, DeadlineExceeded, KvError, SessionInvalid
 from kvclient.types import (
     Consistency,
     ConsistencyLike,
@@ -468,7 +468,8 @@ class Operations:
             all_keys: Must be True if, and only if, `prefix` is empty. This guards against accidents. In a
                 namespace it selects only the keys that start with the namespace's prefix.
             consistency: "strong" or "eventual", as for `put`. An eventual deletion works without a leader,
-                but is much slower, because the client lists the keys and deletes each of them.
+                but is much slower, because the client lists the keys and deletes each of them. It needs a
+                replica that has the client's own writes.
             on_progress: A function that receives the number of keys deleted so far, after each page.
             timeout: Seconds for each page of keys. None uses the client's default.
 
@@ -490,15 +491,9 @@ class Operations:
         if resolved is Consistency.STRONG:
             pages = bulk.delete_pages(self._execute, full_prefix, timeout)
         else:
-            is_session = self._default_read is Consistency.SESSION
-            read_page = partial(
-                self.range_page,
-                prefix=prefix,
-                limit=requests.RANGE_LIMIT_MAX,
-                keys_only=True,
-                consistency=Consistency.SESSION if is_session else Consistency.EVENTUAL,
-                timeout=timeout,
-            )
+            # A session attaches its own token instead.
+            token = self._context.seen.token_for(full_prefix)
+            read_page = partial(self._list_page, prefix, token, timeout)
             pages = bulk.delete_listed(
                 read_page, partial(self.delete_many, consistency=resolved, timeout=timeout)
             )
@@ -508,6 +503,30 @@ class Operations:
             if on_progress is not None:
                 on_progress(deleted)
         return deleted
+
+    def _list_page(
+        self, prefix: StrOrBytes, token: bytes, timeout: Duration | None, page_token: bytes
+    ) -> types.RangePage:
+        """Read a page of keys from any replica that has the writes of `token`."""
+        call = requests.range_call(
+            prefix,
+            None,
+            None,
+            Consistency.SESSION,
+            None,
+            limit=requests.RANGE_LIMIT_MAX,
+            page_token=page_token,
+            keys_only=True,
+        )
+        self._namespace.add_to_bounds(call.request)
+        call.request.session = token
+        try:
+            return decoding.range_page_from(self._execute(call, timeout), self.prefix)
+        except SessionInvalid:
+            if not token or self._default_read is Consistency.SESSION:
+                raise
+        # The client's writes were lost with their node, or the cluster has been restored.
+        return self._list_page(prefix, b"", timeout, page_token)
 
     def expire(self, key: StrOrBytes, ttl: Duration, *, timeout: Duration | None = None) -> bool:
         """Give a key a new TTL, which replaces its TTL or lease. The value is not sent again.

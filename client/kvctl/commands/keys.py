@@ -339,7 +339,7 @@ def delete(
             raise usage("--acks and --if-revision apply to a single key", "run kvctl del for each key")
         with open_client(context) as client, _session(client, session) as target:
             deleted = target.delete_many([name, *others], consistency=consistency.value)
-        bound = "" if deleted.exact else "at least " if consistency.value == "strong" else "at most "
+        bound = "" if deleted.exact else "about "
         summary = f"deleted  {bound}{count_text(deleted, 'key')}"
         return Result({"deleted": deleted, "exact": deleted.exact}, [summary])
     with open_client(context) as client, _session(client, session) as target:

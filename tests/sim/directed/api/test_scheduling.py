@@ -19,24 +19,29 @@ from kvapi.v1 import keyspaces_pb2, keyspaces_pb2_grpc, kv_pb2, kv_pb2_grpc
 from kvclient import AsyncClient
 from kvnode import limits, rules
 from kvnode.api import admission
+from kvnode.routing.proposer import SEQUENCING_STALL
 from kvnode.scheduling.scheduler import LIGHT_LINGER
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.etcd.caller import ALL, NAME, Caller, create
 from tests.sim.directed.etcd.test_services import fill
 from tests.sim.directed.kvclient.test_independence import key_in, repeating
 from tests.sim.directed.steps import outcome
+from tests.sim.workloads.keyspaces import delay_slices
 from tests.sim.workloads.revocation import Admin
+from tests.support.keyspaces import put_op
 from tests.support.node_services import serve
 
 UNIT_S = 2e-6
 TURN_S = limits.TURN_WORK * UNIT_S
 PUT = kv_pb2.PutRequest(key=b"light", value=b"v")
 PUTS: list[Any] = [{"put": {"key": b"heavy/%d" % number}} for number in range(32)]
+RANGE: Any = {"range": {"prefix": b"heavy/"}}
 EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
 HEAVY: dict[str, tuple[str, Any, int]] = {
     "puts": ("Put", kv_pb2.PutRequest(key=b"heavy/0"), 1_200),
     "batches": ("Batch", kv_pb2.BatchRequest(operations=PUTS), 600),
     "transactions": ("Txn", kv_pb2.TxnRequest(then=PUTS[:16]), 600),
+    "transactions that read": ("Txn", kv_pb2.TxnRequest(then=[PUTS[0], *[RANGE] * 3]), 900),
     "ranges": ("Range", kv_pb2.RangeRequest(prefix=b"heavy/"), 1_200),
     "eventual writes": ("Put", kv_pb2.PutRequest(key=b"heavy/0", consistency=EVENTUAL), 1_200),
 }
@@ -310,3 +315,54 @@ async def test_writes_that_expire_while_they_wait_for_seats_are_freed(
     with pytest.raises(grpc.RpcError, match="the disk of n1 was busy; nothing was stored"):
         await cluster.stub("n1").Put(put, timeout=0.2)
     assert scheduler.writes.pop()._call is None
+
+
+@on_simulated_cluster(nodes=1)
+async def test_small_transaction_of_a_keyspace_takes_a_seat_for_each_operation(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    etcd = await create(cluster)
+    scheduler = cluster.node("n1").storage.scheduler
+    puts = [put_op(b"%d" % number) for number in range(20)]
+    call = asyncio.ensure_future(
+        etcd.call("Txn", success=[*puts[:10], {"request_txn": {"success": puts[10:]}}])
+    )
+    while not scheduler.seats:
+        await asyncio.sleep(1e-5)
+    assert scheduler.seats == 21
+    await call
+
+
+@on_simulated_cluster(nodes=1)
+async def test_sorted_reads_that_shrink_do_not_wait_for_each_other(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The largest read drops the rows beyond its limit, and is then smaller than one that waits."""
+    etcd = await create(cluster)
+    await fill(etcd, 400)
+    monkeypatch.setattr(rules, "KEYSPACE_SLICE_COST", 50)
+    delay_slices(cluster.node("n1").kv, 0.001)
+    for size_bytes in range(8_000, 40_000, 4_000):
+        monkeypatch.setattr(limits, "RESPONSES_SIZE_BYTES_MAX", size_bytes)
+        reads = [etcd.list(limit=60, sort_order="DESCEND", sort_target="MOD") for _ in range(8)]
+        assert [len(response.kvs) for response in await asyncio.gather(*reads)] == [60] * 8
+
+
+@on_simulated_cluster()
+async def test_backlog_of_eventual_writes_is_short_only_while_the_log_takes_them(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "PENDING_PACED_SIZE_BYTES_MAX", 10_000)
+
+    async def accepted(flow: str, count: int) -> int:
+        stub = stub_of(cluster, "n2", flow)
+        keys = [f"{flow}{at}" for at in range(count)]
+        puts = [kv_pb2.PutRequest(key_text=key, value=bytes(1_000), consistency=EVENTUAL) for key in keys]
+        return [await outcome(stub.Put(put, timeout=5)) for put in puts].count("OK")
+
+    await accepted("first", 1)
+    await asyncio.sleep(0.1)
+    cluster.cut_off("n2")
+    assert [await accepted("heavy", 30), await accepted("light", 1)] == [10, 1]
+    await asyncio.sleep(SEQUENCING_STALL)
+    assert await accepted("heavy", 30) == 30

@@ -263,7 +263,7 @@ KEYS = [f"key/{number}" for number in range(130)]
 @pytest.mark.parametrize("stranded", [1, 30, 100])
 @pytest.mark.parametrize("delete", COUNTS)
 @on_simulated_cluster(shards=1)
-async def test_count_of_deleted_keys_is_a_marked_lower_bound_while_writes_are_stranded(
+async def test_count_of_deleted_keys_is_marked_as_inexact_while_writes_are_stranded(
     cluster: SimulatedCluster, kv: AsyncClient, delete: str, stranded: int, in_session: bool
 ) -> None:
     """Two keys are in the log. A session's filter also matches keys that were never written."""
@@ -291,6 +291,35 @@ async def test_count_of_deleted_keys_is_exact_on_a_healthy_cluster(
     await writer.put_many(dict.fromkeys(KEYS[:100], "v"), consistency="eventual")
     count = await COUNTS[delete](writer, KEYS)
     assert (count, count.exact) == (100, True)
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("delete", COUNTS)
+@on_simulated_cluster(shards=1)
+async def test_count_is_inexact_while_a_delete_is_stranded(
+    cluster: SimulatedCluster, kv: AsyncClient, delete: str
+) -> None:
+    await kv.put_many(dict.fromkeys(KEYS[:2], "v"))
+    await asyncio.sleep(0.5)
+    cluster.cut_off("n2")
+    request = kv_pb2.DeleteRequest(key_text=KEYS[0], consistency=kv_pb2.CONSISTENCY_EVENTUAL)
+    token = (await cluster.stub("n2").Delete(request, timeout=2)).served.session
+    cluster.nodes["n2"].kill()
+    session: Any = kv.session(token)
+    assert not (await COUNTS[delete](session, KEYS[:2])).exact
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("consistency", ["strong", "eventual"])
+@on_simulated_cluster(shards=2)
+async def test_eventual_prefix_deletion_finds_the_clients_own_writes(
+    cluster: SimulatedCluster, kv: AsyncClient, consistency: Any
+) -> None:
+    for key in KEYS[:20]:
+        await kv.put(key, "v", consistency=consistency)
+        count = await kv.delete_prefix("key/", consistency="eventual")
+        assert (count, count.exact) == (1, False)
+    assert await kv.count(prefix="key/") == 0
 
 
 @pytest.mark.interpreted
