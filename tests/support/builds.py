@@ -10,7 +10,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 RELEASE_0_1 = "cca3f52c11b1268742ab4fb03164a7282e16abf0"
-PREVIOUS = "508308bd1d0c1e4f50f7ac06b1b2916603ab2de5"
+PREVIOUS = "89b41526af14fb6ed1d5ba607d56640ff081885d"
 """The earliest commit that supports this build's oldest cluster version. See tests/frozen/README.md."""
 
 
