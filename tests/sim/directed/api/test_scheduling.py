@@ -35,13 +35,11 @@ UNIT_S = 2e-6
 TURN_S = limits.TURN_WORK * UNIT_S
 PUT = kv_pb2.PutRequest(key=b"light", value=b"v")
 PUTS: list[Any] = [{"put": {"key": b"heavy/%d" % number}} for number in range(32)]
-RANGE: Any = {"range": {"prefix": b"heavy/"}}
 EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
 HEAVY: dict[str, tuple[str, Any, int]] = {
     "puts": ("Put", kv_pb2.PutRequest(key=b"heavy/0"), 1_200),
     "batches": ("Batch", kv_pb2.BatchRequest(operations=PUTS), 600),
     "transactions": ("Txn", kv_pb2.TxnRequest(then=PUTS[:16]), 600),
-    "transactions that read": ("Txn", kv_pb2.TxnRequest(then=[PUTS[0], *[RANGE] * 3]), 900),
     "ranges": ("Range", kv_pb2.RangeRequest(prefix=b"heavy/"), 1_200),
     "eventual writes": ("Put", kv_pb2.PutRequest(key=b"heavy/0", consistency=EVENTUAL), 1_200),
 }
@@ -90,6 +88,27 @@ async def test_light_flow_waits_for_a_few_turns_and_not_for_the_backlog(
         assert await slowest_s(cluster, stub_of(cluster, node, "light")) < 25 * TURN_S
 
 
+@on_simulated_cluster(work_unit_s=UNIT_S)
+async def test_light_flow_does_not_wait_for_a_backlog_of_unapplied_entries(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """These transactions are cheap to start and to sync, but expensive to apply."""
+    monkeypatch.setattr(limits, "WRITE_SEATS", 24)
+    monkeypatch.setattr(rules, "APPLY_WORK_MAX", 100)
+    await kv.put_many({f"heavy/{number}": "" for number in range(100)})
+    reading: Any = {"range": {"prefix": b"heavy/", "keys_only": True}}
+    request = kv_pb2.TxnRequest(then=[PUTS[0], reading])
+    stub = stub_of(cluster, "n1", "heavy")
+    replica = cluster.node("n1").replicas[0]
+    backlog = 0
+    async with flooding(lambda: stub.Txn(request, timeout=20), 300) as outcomes:
+        while outcomes.total() < 200:
+            backlog = max(backlog, replica.raft.log.last_index - replica.applied)
+            await asyncio.sleep(TURN_S)
+    assert set(outcomes) == {"OK"}
+    assert backlog < 80
+
+
 @on_simulated_cluster(nodes=1, work_unit_s=UNIT_S)
 async def test_turns_are_short_only_while_a_light_flow_runs_beside_heavy_ones(
     cluster: SimulatedCluster, kv: AsyncClient
@@ -133,7 +152,7 @@ async def test_get_waits_for_a_turn_only_once(cluster: SimulatedCluster, kv: Asy
     kinds = set()
     stub = stub_of(cluster, "n1", "heavy")
     async with flooding(lambda: stub.Get(kv_pb2.GetRequest(key=b"k"), timeout=5), 600) as outcomes:
-        while outcomes["OK"] < 1_200:
+        while outcomes.total() < 1_200:
             kinds |= {kind for flow in turns._flows.values() for kind in flow.lanes}
             await asyncio.sleep(TURN_S / 4)
     assert kinds == {"get"}
@@ -340,12 +359,12 @@ async def test_sorted_reads_that_shrink_do_not_wait_for_each_other(
     """The largest read drops the rows beyond its limit, and is then smaller than one that waits."""
     etcd = await create(cluster)
     await fill(etcd, 400)
-    monkeypatch.setattr(rules, "KEYSPACE_SLICE_COST", 50)
+    monkeypatch.setattr(rules, "KEYSPACE_SLICE_COST", 20)
     delay_slices(cluster.node("n1").kv, 0.001)
-    for size_bytes in range(8_000, 40_000, 4_000):
+    for size_bytes in range(5_000, 60_000, 5_000):
         monkeypatch.setattr(limits, "RESPONSES_SIZE_BYTES_MAX", size_bytes)
-        reads = [etcd.list(limit=60, sort_order="DESCEND", sort_target="MOD") for _ in range(8)]
-        assert [len(response.kvs) for response in await asyncio.gather(*reads)] == [60] * 8
+        reads = [etcd.list(limit=30, sort_order="DESCEND", sort_target="MOD") for _ in range(8)]
+        assert [len(response.kvs) for response in await asyncio.gather(*reads)] == [30] * 8
 
 
 @on_simulated_cluster()

@@ -315,9 +315,13 @@ async def test_count_is_inexact_while_a_delete_is_stranded(
 async def test_eventual_prefix_deletion_finds_the_clients_own_writes(
     cluster: SimulatedCluster, kv: AsyncClient, consistency: Any
 ) -> None:
+    members = cluster.config.cluster.members
     for key in KEYS[:20]:
-        await kv.put(key, "v", consistency=consistency)
-        count = await kv.delete_prefix("key/", consistency="eventual")
+        with pytest.MonkeyPatch.context() as routing:
+            routing.setattr(kv._context.router, "node_for", lambda *_: members["n1"])
+            await kv.put(key, "v", consistency=consistency)
+            routing.setattr(kv._context.router, "node_for", lambda *_: members["n3"])
+            count = await kv.delete_prefix("key/", consistency="eventual")
         assert (count, count.exact) == (1, False)
     assert await kv.count(prefix="key/") == 0
 
