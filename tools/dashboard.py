@@ -2,8 +2,9 @@
 
     python tools/dashboard.py [--check]
 
-With `--check`, the script writes nothing and fails if the file is out of date. The dashboard needs Grafana 10
-or later, and lets the viewer select the data source.
+It also updates the selectors of operations in `monitoring/prometheus/alerts.yml`. With `--check`, the script
+writes nothing and fails if a file is out of date. The dashboard needs Grafana 10 or later, and lets the
+viewer select the data source.
 """
 
 from __future__ import annotations
@@ -17,8 +18,10 @@ if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from tools.dashboard_panels import SECTIONS, Panel
+from tools.operation_selectors import with_selectors
 
 FILE = Path(__file__).resolve().parent.parent / "monitoring" / "grafana" / "kvnode.json"
+ALERTS = FILE.parent.parent / "prometheus" / "alerts.yml"
 SCHEMA_VERSION = 39
 """The schema version of Grafana 10.4. Later releases migrate it automatically."""
 SOURCE = {"type": "prometheus", "uid": "${datasource}"}
@@ -191,15 +194,16 @@ def text() -> str:
 
 
 def main(arguments: list[str]) -> int:
-    """Write or check the dashboard, and return the exit code."""
+    """Write or check the dashboard and the alerts, and return the exit code."""
     if arguments not in ([], ["--check"]):
         print(__doc__, file=sys.stderr)
         return 2
-    if not arguments:
-        FILE.write_text(text(), encoding="utf-8")
-    elif FILE.read_text(encoding="utf-8") != text():
-        print(f"{FILE.name} is out of date; run python tools/dashboard.py", file=sys.stderr)
-        return 1
+    for file, wanted in ((FILE, text()), (ALERTS, with_selectors(ALERTS.read_text(encoding="utf-8")))):
+        if not arguments:
+            file.write_text(wanted, encoding="utf-8")
+        elif file.read_text(encoding="utf-8") != wanted:
+            print(f"{file.name} is out of date; run python tools/dashboard.py", file=sys.stderr)
+            return 1
     return 0
 
 

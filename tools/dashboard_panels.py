@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from tools import operation_selectors
+
 SELECTED = 'job="$job", instance=~"$instance"'
-KV = f'{SELECTED}, operation=~"put|get|delete|range|txn|etcd_put|etcd_range|etcd_deleterange|etcd_txn"'
-WRITES = f'{SELECTED}, operation=~"put|delete|txn|etcd_put|etcd_deleterange|etcd_txn", consistency="strong"'
-READS = f'{SELECTED}, operation=~"get|range|etcd_range", consistency="strong"'
+KV = f"{SELECTED}, {operation_selectors.REQUESTS}"
+WRITES = f'{SELECTED}, {operation_selectors.WRITES}, consistency="strong"'
+READS = f'{SELECTED}, {operation_selectors.READS}, consistency="strong"'
 FAILURES = "CORRUPT|DEADLINE_EXCEEDED|INTERNAL|NO_LEADER|NO_SPACE|OUTCOME_UNKNOWN|OVERLOADED|UNAVAILABLE"
 KV_FAILED = f'{KV}, outcome=~"{FAILURES}"'
 KV_NOT_OK = f'{KV}, outcome!="OK"'

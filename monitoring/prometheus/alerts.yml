@@ -10,20 +10,20 @@ groups:
       # requests do not count as errors.
       - record: kvnode:request_errors:ratio_rate5m
         expr: >-
-          sum(rate(kvnode_requests_total{operation=~"put|get|delete|range|txn|etcd_put|etcd_range|etcd_deleterange|etcd_txn",outcome=~"CORRUPT|DEADLINE_EXCEEDED|INTERNAL|NO_LEADER|NO_SPACE|OUTCOME_UNKNOWN|OVERLOADED|UNAVAILABLE"}[5m]))
-          / sum(rate(kvnode_requests_total{operation=~"put|get|delete|range|txn|etcd_put|etcd_range|etcd_deleterange|etcd_txn"}[5m]))
+          sum(rate(kvnode_requests_total{operation=~"put|get|delete|deleteprefix|increment|range|txn|operation|grant|renew|revoke|leases|etcd_range|etcd_put|etcd_deleterange|etcd_txn|etcd_rangestream",outcome=~"CORRUPT|DEADLINE_EXCEEDED|INTERNAL|NO_LEADER|NO_SPACE|OUTCOME_UNKNOWN|OVERLOADED|UNAVAILABLE"}[5m]))
+          / sum(rate(kvnode_requests_total{operation=~"put|get|delete|deleteprefix|increment|range|txn|operation|grant|renew|revoke|leases|etcd_range|etcd_put|etcd_deleterange|etcd_txn|etcd_rangestream"}[5m]))
       - record: kvnode:request_errors:ratio_rate30m
         expr: >-
-          sum(rate(kvnode_requests_total{operation=~"put|get|delete|range|txn|etcd_put|etcd_range|etcd_deleterange|etcd_txn",outcome=~"CORRUPT|DEADLINE_EXCEEDED|INTERNAL|NO_LEADER|NO_SPACE|OUTCOME_UNKNOWN|OVERLOADED|UNAVAILABLE"}[30m]))
-          / sum(rate(kvnode_requests_total{operation=~"put|get|delete|range|txn|etcd_put|etcd_range|etcd_deleterange|etcd_txn"}[30m]))
+          sum(rate(kvnode_requests_total{operation=~"put|get|delete|deleteprefix|increment|range|txn|operation|grant|renew|revoke|leases|etcd_range|etcd_put|etcd_deleterange|etcd_txn|etcd_rangestream",outcome=~"CORRUPT|DEADLINE_EXCEEDED|INTERNAL|NO_LEADER|NO_SPACE|OUTCOME_UNKNOWN|OVERLOADED|UNAVAILABLE"}[30m]))
+          / sum(rate(kvnode_requests_total{operation=~"put|get|delete|deleteprefix|increment|range|txn|operation|grant|renew|revoke|leases|etcd_range|etcd_put|etcd_deleterange|etcd_txn|etcd_rangestream"}[30m]))
       - record: kvnode:request_errors:ratio_rate1h
         expr: >-
-          sum(rate(kvnode_requests_total{operation=~"put|get|delete|range|txn|etcd_put|etcd_range|etcd_deleterange|etcd_txn",outcome=~"CORRUPT|DEADLINE_EXCEEDED|INTERNAL|NO_LEADER|NO_SPACE|OUTCOME_UNKNOWN|OVERLOADED|UNAVAILABLE"}[1h]))
-          / sum(rate(kvnode_requests_total{operation=~"put|get|delete|range|txn|etcd_put|etcd_range|etcd_deleterange|etcd_txn"}[1h]))
+          sum(rate(kvnode_requests_total{operation=~"put|get|delete|deleteprefix|increment|range|txn|operation|grant|renew|revoke|leases|etcd_range|etcd_put|etcd_deleterange|etcd_txn|etcd_rangestream",outcome=~"CORRUPT|DEADLINE_EXCEEDED|INTERNAL|NO_LEADER|NO_SPACE|OUTCOME_UNKNOWN|OVERLOADED|UNAVAILABLE"}[1h]))
+          / sum(rate(kvnode_requests_total{operation=~"put|get|delete|deleteprefix|increment|range|txn|operation|grant|renew|revoke|leases|etcd_range|etcd_put|etcd_deleterange|etcd_txn|etcd_rangestream"}[1h]))
       - record: kvnode:request_errors:ratio_rate6h
         expr: >-
-          sum(rate(kvnode_requests_total{operation=~"put|get|delete|range|txn|etcd_put|etcd_range|etcd_deleterange|etcd_txn",outcome=~"CORRUPT|DEADLINE_EXCEEDED|INTERNAL|NO_LEADER|NO_SPACE|OUTCOME_UNKNOWN|OVERLOADED|UNAVAILABLE"}[6h]))
-          / sum(rate(kvnode_requests_total{operation=~"put|get|delete|range|txn|etcd_put|etcd_range|etcd_deleterange|etcd_txn"}[6h]))
+          sum(rate(kvnode_requests_total{operation=~"put|get|delete|deleteprefix|increment|range|txn|operation|grant|renew|revoke|leases|etcd_range|etcd_put|etcd_deleterange|etcd_txn|etcd_rangestream",outcome=~"CORRUPT|DEADLINE_EXCEEDED|INTERNAL|NO_LEADER|NO_SPACE|OUTCOME_UNKNOWN|OVERLOADED|UNAVAILABLE"}[6h]))
+          / sum(rate(kvnode_requests_total{operation=~"put|get|delete|deleteprefix|increment|range|txn|operation|grant|renew|revoke|leases|etcd_range|etcd_put|etcd_deleterange|etcd_txn|etcd_rangestream"}[6h]))
 
   - name: kvnode
     rules:
@@ -109,7 +109,7 @@ groups:
       - alert: KvnodeWritesSlow
         expr: >-
           histogram_quantile(0.99, sum by (le)
-          (rate(kvnode_request_duration_seconds_bucket{operation=~"put|delete|etcd_put|etcd_deleterange|etcd_txn",consistency="strong"}[5m]))) > 0.25
+          (rate(kvnode_request_duration_seconds_bucket{operation=~"put|delete|increment|grant|revoke|etcd_put|etcd_deleterange|etcd_txn",consistency="strong"}[5m]))) > 0.25
         for: 10m
         labels: { severity: warning }
         annotations:

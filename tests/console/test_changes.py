@@ -101,6 +101,14 @@ def test_prefix_delete_asks_again_if_there_are_more_keys_than_it_showed(
     assert "Deleted 2 keys." in console.get(done.headers["Location"]).text
 
 
+def test_prefix_delete_names_the_cluster_in_full(
+    cluster: Playground, console: Console, client: kvclient.Client
+) -> None:
+    client.put("named/1", "x")
+    names = [each.text for each in ParsedPage(console.get("delete?prefix=named/").text).all("b")]
+    assert names.count(cluster.cluster_id) == 2  # The header and the question name it.
+
+
 def test_longest_keys_are_paged_even_if_the_request_arrives_in_pieces(
     console: Console, client: kvclient.Client
 ) -> None:

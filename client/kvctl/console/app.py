@@ -296,7 +296,9 @@ class Visit:
         prefix = self._prefix_to_delete()
         if "deleted" in self._query:
             return self._page("delete", prefix=prefix, deleted=self._query.seen("deleted"))
-        with self._sources.require_cluster().client() as client:
+        cluster = self._sources.require_cluster()
+        cluster.health.read(CHANGE_TIMEOUT_S)  # The page must name the cluster.
+        with cluster.client() as client:
             count = client.count(prefix=prefix, timeout=CHANGE_TIMEOUT_S)
             first = client.range_page(prefix=prefix, limit=5, keys_only=True).items
         return self._page(

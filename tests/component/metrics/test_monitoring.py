@@ -126,6 +126,16 @@ def test_dashboard_file_is_up_to_date() -> None:
     assert DASHBOARD.read_text() == dashboard.text()
 
 
+def test_alerts_count_every_kind_of_request() -> None:
+    """If the selectors are out of date, run `python tools/dashboard.py`."""
+    assert dashboard.main(["--check"]) == 0
+    selectors = re.findall(r'operation=~"([^"]+)"', ALERTS.read_text())
+    assert selectors
+    for selector in selectors:
+        assert {"put", "increment", "grant", "etcd_put"} <= set(selector.split("|"))
+        assert "batch" not in selector
+
+
 def test_dashboard_is_valid_for_grafana() -> None:
     """Grafana 10 needs a schema version, variables, and non-overlapping panels with a data source."""
     document = json.loads(DASHBOARD.read_text())

@@ -210,7 +210,7 @@ def test_page_of_a_cluster_shows_its_figures() -> None:
         "Node failures": "1",
         "Planned stops": "0",
     }
-    assert parsed.all("h1")[0].text == "Cluster 01234567, 3 nodes"
+    assert parsed.all("h1")[0].text == "Cluster 0123456789abcdef, 3 nodes"
     rows = [row.words for row in parsed.all("tr")]
     assert "put strong 99.5 % 1,990 10 OK 1,990 NO_LEADER 10" in rows
     assert any(row.startswith("n2 ") and row.endswith(" 75 % 1 45.0 s 15.0 s 15.0 s") for row in rows)
