@@ -60,6 +60,7 @@ class ScriptedReplica:
         self.events = EventBuffer()
         self.meter = WorkMeter()
         self.role = Role.FOLLOWER
+        self.is_leader = False
         self.term = 0
         self.leader = ""
         self.full: list[bool] = []
