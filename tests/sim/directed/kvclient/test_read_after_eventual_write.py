@@ -310,6 +310,30 @@ async def test_count_is_inexact_while_a_delete_is_stranded(
 
 
 @pytest.mark.interpreted
+@pytest.mark.parametrize("delete", COUNTS)
+@on_simulated_cluster(shards=1)
+async def test_exact_count_equals_a_strong_read_after_another_clients_tentative_value_was_read(
+    cluster: SimulatedCluster, kv: AsyncClient, delete: str
+) -> None:
+    await kv.put(KEYS[1], "v")
+    await asyncio.sleep(0.5)
+    origin = next(name for name in cluster.nodes if name != cluster.leader().name)
+    cluster.cut_off(origin)
+    async with await cluster.client() as other:
+        await put_at(origin, cluster, other, KEYS[0])
+    request = kv_pb2.GetRequest(key_text=KEYS[0], consistency=kv_pb2.CONSISTENCY_SESSION)
+    read = await cluster.stub(origin).Get(request, timeout=2)
+    assert read.tentative
+    session: Any = kv.session(read.served.session)
+    found = await session.count(prefix="key/", consistency="strong")
+    count = await COUNTS[delete](session, KEYS[:2])
+    assert (found, count, count.exact) == (1, 1, True)
+    cluster.network.heal()
+    await asyncio.sleep(OUTAGE_S)
+    assert await kv.count(prefix="key/") == 0
+
+
+@pytest.mark.interpreted
 @pytest.mark.parametrize("consistency", ["strong", "eventual"])
 @on_simulated_cluster(shards=2)
 async def test_eventual_prefix_deletion_finds_the_clients_own_writes(

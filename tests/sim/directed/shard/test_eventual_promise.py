@@ -600,6 +600,25 @@ async def test_session_whose_write_was_lost_with_a_removed_member_is_invalid(
             await session.get("price", timeout=0.5)
 
 
+@on_simulated_cluster(nodes=4, shards=1)
+async def test_eventual_prefix_deletion_works_after_its_clients_write_was_lost(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await kv.put("cart/1", "v")
+    name = max(cluster.node("n1").core.shard_map.replicas[0])
+    cluster.cut_off(name)
+    with through(cluster, kv, name):
+        await kv.put("cart/2", "v", consistency="eventual")
+    cluster.nodes[name].lose_power()
+    await asyncio.sleep(5)
+    await remove(cluster, name, lost=True)
+    await cluster.until(
+        lambda: all(name not in cluster.node(sim.name).core.shard_map.members for sim in cluster.live())
+    )
+    assert await kv.delete_prefix("cart/", consistency="eventual") == 1
+    assert await kv.count(prefix="cart/") == 0
+
+
 @pytest.mark.parametrize("has_session", [False, True])
 @on_simulated_cluster(shards=2)
 async def test_transaction_that_writes_nothing_does_not_miss_a_stranded_write(
