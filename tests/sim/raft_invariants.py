@@ -44,6 +44,8 @@ class RaftInvariants:
         """The last HLC timestamp of each node's previous process."""
         self._applied: dict[Shard, Index] = {}
         """The highest index that any replica has applied."""
+        self._configurations: dict[tuple[Shard, NodeName], Any] = {}
+        """Each replica's configuration at the last check."""
 
     def watch(self, sim: SimNode, replica: Replica) -> None:
         """Check this replica's strong reads, leadership and clock on each call of `ready`."""
@@ -99,6 +101,9 @@ class RaftInvariants:
     ) -> None:
         """Check that each released read was confirmed by a quorum after it arrived, or by a lease (12.3)."""
         raft = replica.raft
+        # The configuration may have changed between the release of a read and this check.
+        earlier = self._configurations.get((replica.shard, sim.name), raft.configuration)
+        self._configurations[replica.shard, sim.name] = raft.configuration
         if not raft.out_reads:
             return
         where = f"{sim.name}, shard {replica.shard}, term {replica.raft.term}"
@@ -112,7 +117,7 @@ class RaftInvariants:
             if raft.role is not Role.LEADER or not raft.progress:
                 continue
             acked_at = {raft.me: now} | {peer: progress.acked_at for peer, progress in raft.progress.items()}
-            confirmed_at = quorum_time(raft.configuration, acked_at)
+            confirmed_at = max(quorum_time(each, acked_at) for each in (earlier, raft.configuration))
             if confirmed_at >= read.at:
                 continue
             if not raft.settings.leader_lease:

@@ -289,6 +289,7 @@ def delete_response(result: sdk.DeleteResult, token: bytes = b"") -> kv_pb2.Dele
     response = kv_pb2.DeleteResponse(
         found=result.found, revision=result.revision, operation_id=result.operation_id
     )
+    response.found_unknown = result.found is None and not result.operation_id
     response.acks = result.acks
     response.served.CopyFrom(served(result.served, token))
     return response

@@ -251,7 +251,7 @@ class Workload:
             else:
                 self.history.unknown(operation, note)
         elif operation.is_write:
-            found = answer.found if operation.kind is Kind.DELETE else None
+            found = answer.found if operation.kind is Kind.DELETE and not answer.found_unknown else None
             self.history.ok(operation, revision=answer.revision, found=found)
         else:
             if answer.tentative:
