@@ -66,6 +66,7 @@ nav:
           - Observability: observability.md
           - The console: console.md
           - Latency: latency.md
+          - Past incidents: history.md
           - OpenTelemetry: opentelemetry.md
           - Availability: availability.md
           - Game days: game_days.md

@@ -25,6 +25,7 @@ BENCHMARKS = {
     "failover": "the outage of strong writes after a leader is killed",
     "fairness": "a light client beside one that overloads the cluster, compared with etcd",
     "generator": "the CPU time of the load generator of kvctl bench",
+    "history": "the throughput, disk space and console time that the history costs",
     "idle": "the CPU time and memory of idle nodes",
     "leases": "key expiry, leases and locks",
     "memory": "the peak memory of nodes with an enforced limit, under heavy valid loads",

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Mapping, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -24,6 +25,7 @@ from kvapi.v1 import (
     keyspaces_pb2,
     kv_pb2,
 )
+from kvcommon.histogram import Histogram
 from kvnode.api.access_service import AccessService
 from kvnode.api.activity import ActivityHandler
 from kvnode.api.auth.interceptor import AuthInterceptor
@@ -45,12 +47,19 @@ from kvnode.api.watch_handler import serve_watches
 from kvnode.codec import protobuf
 from kvnode.etcd.port import Port
 from kvnode.etcd.session import Backend
+from kvnode.history.sampler import Sampler
+from kvnode.history.service import History
+from kvnode.history.store import HistoryStore
 from kvnode.metrics import collectors
 from kvnode.metrics.registry import Metrics
 from kvnode.node import Node
 from kvnode.peer.rpcs import PEER_RPCS
+from kvnode.runtime.worker import Worker
 from kvnode.security.authenticator import Authenticator
 from kvnode.security.principal import CALLER
+from kvnode.space.capacity import history_bytes
+from kvnode.storage.directory import HISTORY_NAME
+from kvnode.storage.disk import Disk
 from kvnode.types import Seconds
 
 CLOSE_MAX: Seconds = 0.5
@@ -103,7 +112,36 @@ def build_metrics(node: Node, process_collectors: Sequence[collectors.Collector]
     return Metrics([*node_collectors, *process_collectors])
 
 
-def build_cluster_service(node: Node, authenticator: Authenticator, metrics: Metrics) -> ClusterService:
+def build_history(node: Node, loop_lag: Histogram, disk: Disk, worker: Worker) -> History:
+    """Return the history of a node that runs as a process. `worker` gets no other work.
+
+    `disk` has no injected faults, so that a drill of a full disk does not delete the history.
+    """
+    telemetry = node.core.telemetry
+    space = node.storage.space
+    sampler = Sampler(
+        wall_ms=node.env.wall_ms,
+        settings=lambda: node.config.health,
+        telemetry=telemetry,
+        loop_lag=loop_lag,
+        degradation=node.core.detector.degradation,
+        driver=node.storage.driver,
+        work_by_flow=node.storage.scheduler.work_by_flow,
+        contended_keys=node.serving.activity.contended_keys,
+        free_bytes=lambda: space.measured.disk_usage.available_bytes,
+        is_full=lambda: not space.has_room(node.me.node),
+    )
+
+    def size_bytes_max() -> int:
+        return min(node.config.history.size_bytes_max, history_bytes(disk.usage(), space.measured.capacity))
+
+    store = HistoryStore(Path(node.config.node.data_dir) / HISTORY_NAME)
+    return History(node.loop, node.env.wall_ms, sampler, telemetry, store, worker, size_bytes_max)
+
+
+def build_cluster_service(
+    node: Node, authenticator: Authenticator, metrics: Metrics, history: History | None = None
+) -> ClusterService:
     """Return the `Cluster` service of a node."""
     core = node.core
     env = node.env
@@ -147,6 +185,7 @@ def build_cluster_service(node: Node, authenticator: Authenticator, metrics: Met
             split_restore=node.membership.split_restore,
             authenticator=authenticator,
             etcd_ports={name: _etcd_port_status(node, name) for name in node.config.etcd.listen},
+            history=history,
         ),
         shards=_shard_admin(node),
         quarantine=QuarantineAdmin(
@@ -183,6 +222,7 @@ def build_cluster_service(node: Node, authenticator: Authenticator, metrics: Met
             event_log=storage.event_log,
             telemetry=node.core.telemetry,
             metrics=metrics,
+            history=history,
         ),
         activity=ActivityHandler(loop=env.loop, activity=serving.activity, scheduler=storage.scheduler),
     )
@@ -234,7 +274,12 @@ def _map_change_client(node: Node) -> MapChangeClient:
 
 
 def add_services(
-    server: AuthInterceptor, node: Node, peer: PeerService, authenticator: Authenticator, metrics: Metrics
+    server: AuthInterceptor,
+    node: Node,
+    peer: PeerService,
+    authenticator: Authenticator,
+    metrics: Metrics,
+    history: History | None = None,
 ) -> None:
     """Register a node's services behind the interceptor of a server.
 
@@ -256,7 +301,8 @@ def add_services(
         watch, kv_pb2.WatchRequest.FromString, kv_pb2.WatchResponse.SerializeToString
     )
     safe.add_registered_method_handlers(KV_SERVICE, {"Watch": watch_handler})
-    cluster_pb2_grpc.add_ClusterServicer_to_server(build_cluster_service(node, authenticator, metrics), safe)
+    cluster = build_cluster_service(node, authenticator, metrics, history)
+    cluster_pb2_grpc.add_ClusterServicer_to_server(cluster, safe)
     access_pb2_grpc.add_AccessServicer_to_server(access, safe)
     backup_pb2_grpc.add_BackupServicer_to_server(
         BackupService(node.serving.backups, _map_change_client(node)), safe
@@ -277,6 +323,7 @@ class Server:
         authenticator: Authenticator,
         metrics: Metrics,
         faults: fault_pb2_grpc.FaultServicer | None = None,
+        history: History | None = None,
     ) -> None:
         self.listener = listener
         self._peer = peer
@@ -295,7 +342,7 @@ class Server:
                 wire.requests_served = lambda: telemetry.recorder.ended + telemetry.times.writes
         for services in (listener.services, *(DecodingServer(port.server) for port in self.etcd_ports)):
             health_pb2_grpc.add_HealthServicer_to_server(self.health, services)
-        add_services(listener.interceptor, node, peer, authenticator, metrics)
+        add_services(listener.interceptor, node, peer, authenticator, metrics, history)
         if faults is not None:
             fault_pb2_grpc.add_FaultServicer_to_server(faults, listener.services)
         files = (

@@ -152,7 +152,16 @@ def recover(
             unsafe_recovery.check_finished(replica.raft.log, replica.flushed, str(config.node.data_dir))
     detection = FailureDetectionSettings(**config.failure_detection.model_dump())
     process = f"{me.node}/{me.incarnation}"
-    telemetry = Telemetry(env.tracing, env.stage_clock, env.call_later, env.wall_ms, process, failed_nodes)
+    detector = FailureDetector(me.node, list(peers_in(cluster_map, me.node)), detection, env.rng)
+    telemetry = Telemetry(
+        env.tracing,
+        env.stage_clock,
+        env.call_later,
+        env.wall_ms,
+        process,
+        failed_nodes,
+        lambda peer: detector.degradation.delays_of(peer or me.node),
+    )
     core = Core(
         config=config,
         env=env,
@@ -165,7 +174,7 @@ def recover(
         clock=clock,
         shard_map=shard_map,
         replica_set=replica_set,
-        detector=FailureDetector(me.node, list(peers_in(cluster_map, me.node)), detection, env.rng),
+        detector=detector,
         telemetry=telemetry,
         tracer=BackgroundTracer(me.node, telemetry, env.loop, replica_set.replicas),
     )

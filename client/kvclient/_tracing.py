@@ -49,6 +49,9 @@ LINKS_MAX = 128
 """The default limit of SDKs on the links of a span. Further operations are found by `kvnode.batch.id`."""
 
 DISCOVER = "client.discover"
+REPORTED_WAIT_S_MIN = 0.01
+"""Shorter waits are usual for a busy client, and not worth a header."""
+
 QUEUE = "client.queue"
 CALL = "client.call"
 RESUME = "client.resume"
@@ -340,6 +343,13 @@ def metadata_of(span: Span | None) -> Metadata | None:
     if context.trace_state:
         return (("traceparent", _traceparent(context)), ("tracestate", context.trace_state.to_header()))
     return (("traceparent", _traceparent(context)),)
+
+
+def with_wait(metadata: Metadata | None, queued_s: float) -> Metadata | None:
+    """Add the time that a request has waited in the client, so that the node's own traces show it."""
+    if queued_s < REPORTED_WAIT_S_MIN:
+        return metadata
+    return (*(metadata or ()), ("x-kvnode-client-wait-ms", str(min(int(queued_s * 1000), 99_999))))
 
 
 def shared_consistency(calls: Sequence[Call]) -> Consistency | None:

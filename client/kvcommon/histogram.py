@@ -117,16 +117,17 @@ class Histogram:
             The values that were recorded since. Their minimum and maximum are estimated from the buckets.
         """
         later = Histogram()
-        before = earlier.counts
-        for bucket, count in self.counts.items():
-            more = count - before.get(bucket, 0)
+        before = earlier._counts
+        for bucket, count in enumerate(self._counts):
+            more = count - before[bucket] if bucket < len(before) else count
             if more > 0:
+                if not later.count:
+                    later.min_us = max(lower_bound(bucket), self.min_us)
                 later._increase(bucket, more)
-        later.count = sum(later._counts)
+                later.count += more
         later.sum_us = max(self.sum_us - earlier.sum_us, 0)
         if later.count:
-            later.min_us = max(lower_bound(min(later.counts)), self.min_us)
-            later.max_us = min(lower_bound(max(later.counts) + 1) - 1, self.max_us)
+            later.max_us = min(lower_bound(len(later._counts)) - 1, self.max_us)
         return later
 
     def copy(self) -> Histogram:
@@ -294,11 +295,13 @@ SeriesKey = tuple[str, int, str]
 """The operation, the consistency level and the stage. The stage is "" for the whole request."""
 
 
-def series_from_pb(response: observability_pb2.LatencyResponse) -> Mapping[SeriesKey, Histogram]:
+def series_from_pb(
+    response: observability_pb2.LatencyResponse | observability_pb2.HistoryInterval,
+) -> Mapping[SeriesKey, Histogram]:
     """Decode a node's latency statistics.
 
     Args:
-        response: The node's response.
+        response: The node's response, or an interval of its history.
 
     Returns:
         The histograms by operation, consistency level and stage.

@@ -351,6 +351,26 @@ def resident_memory_bytes() -> int:
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
 
 
+def cpu_statistics_files(proc: Path = PROC, cgroups: Path = CGROUPS) -> list[Path]:
+    """Find the CPU statistics of the control groups that may limit this process.
+
+    Args:
+        proc: The mount point of procfs.
+        cgroups: The mount point of the control groups.
+
+    Returns:
+        The file `cpu.stat` of the process's group and of each group above it. There are none outside Linux.
+    """
+    found = []
+    with suppress(OSError):
+        for line in (proc / "self/cgroup").read_text().splitlines():
+            _, controllers, path = line.split(":", 2)
+            if not controllers or "cpu" in controllers.split(","):
+                group = Path(path.removeprefix("/"))
+                found += [cgroups / controllers / name / "cpu.stat" for name in (group, *group.parents)]
+    return [file for file in found if os.path.exists(file)]
+
+
 def limit_to_one_heap() -> None:
     """Make all later threads allocate from glibc's main arena. Other C libraries are left alone."""
     if _c_function("malloc_trim") is not None:

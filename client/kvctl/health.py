@@ -45,6 +45,8 @@ class Health(NamedTuple):
     """Findings that need attention but do not endanger a rolling restart."""
     leaderless: Sequence[int] = ()
     """The shards that have no leader."""
+    slowness: Sequence[str] = ()
+    """Those of the problems and warnings that report a slow node."""
 
     @property
     def is_confirmed(self) -> bool:
@@ -201,6 +203,25 @@ def _member_warnings(members: Sequence[cluster_pb2.Member], heard: Collection[st
     return warnings
 
 
+def _slowness(statuses: Mapping[str, cluster_pb2.StatusResponse]) -> dict[str, bool]:
+    """Describe the delays that the nodes have measured, worst first. Each maps to True if it is severe."""
+    from kvapi.v1 import observability_pb2 as pb
+    from kvcommon.history import SEVERE
+
+    advice = {
+        pb.EPISODE_CAUSE_DISK: "check the disk, or raise health.slow_disk_ms if that is normal",
+        pb.EPISODE_CAUSE_EVENT_LOOP: "give it more CPU time or less work",
+        pb.EPISODE_CAUSE_CPU_QUOTA: "raise its CPU limit",
+        pb.EPISODE_CAUSE_NETWORK: "check the link, or raise health.slow_network_ms if that is normal",
+    }
+    found = [(name, episode) for name, status in statuses.items() for episode in status.episodes]
+    return {
+        f"{name} has {episode.description}: {advice.get(episode.cause, 'see its log')}": episode.severity
+        >= SEVERE
+        for name, episode in sorted(found, key=lambda entry: -entry[1].severity)
+    }
+
+
 def _retention_warnings(
     statuses: Mapping[str, cluster_pb2.StatusResponse], leaders: Mapping[int, _Leader]
 ) -> list[str]:
@@ -321,6 +342,9 @@ def evaluate_health(
         for number, lag in lags.items():
             if lag > LAG_ENTRIES_MAX:
                 problems.append(f"{name} is {lag:,} entries behind the leader of shard {number}")
+    slowness = _slowness(successes(responses))
+    problems += [text for text, is_severe in slowness.items() if is_severe]
+    warnings[:0] = [text for text, is_severe in slowness.items() if not is_severe]
     statuses = successes(responses).values()
     if split := next((status.split_restore for status in statuses if status.split_restore), ""):
         # The responses describe different clusters, so the other findings would be misleading.
@@ -336,4 +360,4 @@ def evaluate_health(
             f"{'have' if len(leaderless) > 1 else 'has'} no leader"
         )
     can_spare_a_node = all(len(shard.replicas) >= FAULT_TOLERANT_REPLICAS_MIN for shard in topology.shards)
-    return Health(nodes, problems, can_spare_a_node, warnings, leaderless)
+    return Health(nodes, problems, can_spare_a_node, warnings, leaderless, list(slowness))

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import re
-import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -17,7 +16,7 @@ from kvctl.cli.errors import CliError, check_name, usage
 from kvctl.cli.format import count_text
 from kvctl.cli.options import Context
 from kvctl.cli.output import note, spinner
-from kvctl.cli.time_args import parse_time_ms
+from kvctl.cli.time_args import DEFAULT_PERIOD_MS, Bounds, Period
 
 if TYPE_CHECKING:
     from kvctl.traces.read import ReadStatus
@@ -50,8 +49,8 @@ def empty_result_message(store: TraceStore, *, errors: bool = False) -> str:
     if known := store.count("not background"):
         return f"none of the {known:,} traced requests {'failed' if errors else 'matches the filter'}"
     return (
-        f"no {'failed' if errors else 'traced'} requests found: nodes keep only recent requests that were "
-        "sampled (tracing.sample_ratio), slow or failed, and lose them on restart"
+        f"no {'failed' if errors else 'traced'} requests found in the period, which for running nodes is "
+        "the last hour, unless --since selects another"
     )
 
 
@@ -61,6 +60,8 @@ def notes(reading: ReadStatus) -> Iterator[str]:
         yield f"skipped {count_text(reading.corrupt_lines, 'corrupt line')}"
     for node, reason in sorted(reading.unreachable.items()):
         yield f"the spans of {node} are missing: {reason}"
+    for node, problem in sorted(reading.history_problems.items()):
+        yield f"on {node}, {problem}"
 
 
 @dataclass
@@ -87,16 +88,14 @@ def build_filter(
     sampled_by: str | None = None,
     node: str = "",
     min_ms: float = 0,
-    since: str = "",
+    bounds: Bounds | None = None,
     errors: bool = False,
     where: str = "",
     background: bool = False,
 ) -> Filter:
-    """Build a filter from command-line options. `background` selects background work instead of requests.
+    """Build a filter from command-line options. `background` selects background work instead of requests."""
+    from kvctl.traces.request import HAS_FAILED
 
-    Raises:
-        CliError: `since` is not a valid time.
-    """
     found = Filter()
     found.add("background" if background else "not background")
     for column, value in (("operation", operation.lower()), ("sampled_by", sampled_by)):
@@ -106,10 +105,12 @@ def build_filter(
         found.add("instr(node || '~', ?) = 1", f"{node}~")
     if min_ms:
         found.add("duration_ns >= ?", int(min_ms * 1e6))
-    if since:
-        found.add("start_ns >= ?", parse_time_ms("--since", since, time.time()) * 1_000_000)
+    if bounds and bounds.from_ms:
+        found.add("start_ns // 1000000 >= ?", bounds.from_ms)
+    if bounds and bounds.to_ms:
+        found.add("start_ns // 1000000 < ?", bounds.to_ms)
     if errors:
-        found.add("error <> ''")
+        found.add(HAS_FAILED)
     if where:
         found.add(*parse_condition(where))
     return found
@@ -138,15 +139,36 @@ FilesArgument = Annotated[
         metavar="[FILE]...", help="Trace files or directories. Default: fetch traces from the cluster."
     ),
 ]
+SinceOption = Annotated[
+    str,
+    typer.Option(
+        "--since", metavar="TIME", help="The start of the period: an age (15m, 2h), 02:10 (UTC) or ISO 8601."
+    ),
+]
+UntilOption = Annotated[
+    str, typer.Option("--until", metavar="TIME", help="The end of the period. Default: now.")
+]
+
+
+def bounds_of(since: str, until: str) -> Bounds | None:
+    """Return the period that the options select, or None if neither is given. Raises CliError."""
+    return Period(since, until).bounds() if since or until else None
 
 
 @contextmanager
 def open_store(
-    context: Context, paths: list[Path], *, operation: str = "", node: str = ""
+    context: Context,
+    paths: list[Path],
+    bounds: Bounds | None = None,
+    *,
+    trace_ids: Sequence[str] = (),
+    operation: str = "",
+    node: str = "",
 ) -> Iterator[TraceStore]:
     """Yield a store with the spans in `paths` or, if there are no paths, the spans that the nodes hold.
 
-    Warnings about missing data go to standard error.
+    It has the traces of the period. Of the nodes, it has only those of `trace_ids` if there are any, and
+    those of the last hour by default. Warnings about missing data go to standard error.
 
     Raises:
         CliError: `operation` or `node` is not a known name.
@@ -160,8 +182,10 @@ def open_store(
         with spinner("Reading traces …", context.as_json):
             if paths:
                 store.add(read_files(paths, reading))
+                if bounds:
+                    store.keep_only(bounds)
             else:
-                _add_live(context, store, reading)
+                _add_live(context, store, reading, bounds, trace_ids)
             store.analyse()
         for text in notes(reading):
             note(text)
@@ -170,12 +194,23 @@ def open_store(
         yield store
 
 
-def _add_live(context: Context, store: TraceStore, reading: ReadStatus) -> None:
-    from kvctl.traces.read import read_live
+def _add_live(
+    context: Context, store: TraceStore, reading: ReadStatus, bounds: Bounds | None, trace_ids: Sequence[str]
+) -> None:
+    from kvctl.traces.baseline import read_baseline
+    from kvctl.traces.read import read_live, read_trace
 
+    bounds = bounds or Bounds(Bounds().end_ms - DEFAULT_PERIOD_MS)
     try:
         with context.admin() as admin:
-            store.add(read_live(admin, reading))
+            spans = [] if trace_ids else read_live(admin, reading, bounds)
+            for trace_id in trace_ids:
+                admin.restart_timeout()
+                spans += read_trace(admin, reading, trace_id)
+                bounds = Bounds(0, max((span.end_ns // 1_000_000 for span in spans), default=0))
+            admin.restart_timeout()
+            store.baseline = read_baseline(admin, bounds)
+        store.add(spans)
     except CliError as failure:
         alternative = "or pass trace files or a playground directory"
         failure.hint = f"{failure.hint}; {alternative}" if failure.hint else alternative

@@ -118,8 +118,14 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
     async def Traces(
         self, request: observability_pb2.TracesRequest, context: Any
     ) -> observability_pb2.TracesResponse:
-        """Return recent traces."""
+        """Return recent traces, and those of the history."""
         return await self._serve(self.diagnostics.traces, request, context)
+
+    async def History(
+        self, request: observability_pb2.HistoryRequest, context: Any
+    ) -> observability_pb2.HistoryResponse:
+        """Return this node's measurements of a past period."""
+        return await self._serve(self.diagnostics.past, request, context)
 
     async def ChangeMembers(
         self, request: cluster_pb2.ChangeMembersRequest, context: Any

@@ -1,4 +1,4 @@
-"""Serves the diagnostic methods of `kvapi.v1.Cluster`: events, availability, latency, metrics and traces."""
+"""Serves the diagnostic methods of `kvapi.v1.Cluster`, such as events, latency, traces and the history."""
 
 from __future__ import annotations
 
@@ -10,11 +10,13 @@ from dataclasses import dataclass
 from kvapi.v1 import cluster_pb2, observability_pb2
 from kvcommon.member_names import is_named
 from kvnode.errors import InvalidRequest
+from kvnode.history.service import History
 from kvnode.metrics.registry import Metrics
 from kvnode.observability.telemetry import Telemetry
 from kvnode.protocol.raft import leader_history
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.event_log import ClusterEventLog
+from kvnode.security.principal import CALLER
 from kvnode.shard.replica import Replica
 from kvnode.types import Origin, Seconds, Shard
 
@@ -32,6 +34,8 @@ class DiagnosticsHandlers:
     event_log: ClusterEventLog
     telemetry: Telemetry
     metrics: Metrics
+    history: History | None
+    """A simulated node has no history, because that needs threads and real files."""
 
     async def events(self, request: cluster_pb2.EventsRequest) -> cluster_pb2.EventsResponse:
         """Return the recorded changes of node states, newest first."""
@@ -90,14 +94,30 @@ class DiagnosticsHandlers:
         return observability_pb2.StatsResponse(node=self.me.node, metrics=await self.metrics.text())
 
     async def traces(self, request: observability_pb2.TracesRequest) -> observability_pb2.TracesResponse:
-        """Return the most recent traces, or the one with the requested id."""
-        if request.trace_id and not re.fullmatch(r"[0-9a-f]{32}", request.trace_id):
+        """Return the requested traces from memory and from the history."""
+        if not re.fullmatch(r"[0-9a-f]{0,32}", request.trace_id):
             raise InvalidRequest(
-                "trace_id", f"{request.trace_id[:64]!r} is not a trace id; expected 32 lower-case hex digits"
+                "trace_id",
+                f"{request.trace_id[:64]!r} is not a trace id; expected up to 32 lower-case hex digits",
             )
         self.telemetry.recorder.flush()
-        # Encoding thousands of spans would block the event loop, so use a thread.
-        lines = await self.loop.run_in_executor(
-            None, self.telemetry.tracing.latest, request.trace_id, request.limit
-        )
-        return observability_pb2.TracesResponse(node=self.me.node, lines=lines)
+        response = observability_pb2.TracesResponse()
+        if self.history is not None and (request.history_limit or request.trace_id):
+            response = await self.history.traces(request)
+        response.node = self.me.node
+        if not request.history_only:
+            wanted = (request.trace_id, request.limit, request.from_ms, request.to_ms)
+            # Encoding thousands of spans would block the event loop, so use a thread.
+            response.lines.extend(
+                await self.loop.run_in_executor(None, self.telemetry.tracing.latest, *wanted)
+            )
+        return response
+
+    async def past(self, request: observability_pb2.HistoryRequest) -> observability_pb2.HistoryResponse:
+        """Return the history of a period. It names keys and clients only to those who may see traces."""
+        response = observability_pb2.HistoryResponse(problem="this node keeps no history")
+        if self.history is not None:
+            response = await self.history.intervals(request, has_names=b"" in CALLER.get().permissions.read)
+        response.node = self.me.node
+        response.at_ms = self.wall_ms()
+        return response

@@ -30,10 +30,10 @@ from kvnode.codec.messages import (
 )
 from kvnode.errors import DeadlineExpired, KvnodeError
 from kvnode.memory_budget import OPERATION_BYTES
-from kvnode.observability.recorder import LONG_POLL
 from kvnode.observability.rpc import RpcInstrumentation, trailers_of
 from kvnode.observability.spans import CONSISTENCIES
 from kvnode.observability.stages import Timeline
+from kvnode.observability.trace_selection import LONG_POLL
 from kvnode.routing import session
 from kvnode.routing.operation import (
     Callback,

@@ -11,6 +11,7 @@ from kvapi.v1 import cluster_pb2, gossip_pb2
 from kvcommon import portable
 from kvcommon.credential_expiry import Urgency
 from kvnode import __version__, is_compiled
+from kvnode.history.service import History
 from kvnode.membership.split_restore import SplitRestoreDetector
 from kvnode.peer.scrubber import Scrubber
 from kvnode.peer.snapshot_progress import SnapshotProgress
@@ -54,6 +55,7 @@ class StatusHandlers:
     split_restore: SplitRestoreDetector
     authenticator: Authenticator
     etcd_ports: Mapping[str, cluster_pb2.EtcdPortStatus]
+    history: History | None
 
     async def compact(self, request: cluster_pb2.CompactRequest) -> cluster_pb2.CompactResponse:
         """Start a compaction of the store, unless one is running."""
@@ -94,6 +96,7 @@ class StatusHandlers:
             broken_links=self.detector.reachability.broken_peers(self.loop.time()),
             gossiped_peers=self._gossiped_peers(),
             etcd_ports=self.etcd_ports,
+            episodes=() if self.history is None else self.history.slowness,
             accepts_anonymous=tls is None or self.authenticator.settings.tls_mode != "require",
             version=__version__,
             compiled=is_compiled(),

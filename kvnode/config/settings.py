@@ -501,7 +501,8 @@ class Log(Section):
 class Tracing(Section):
     """OpenTelemetry tracing.
 
-    A node keeps recent spans in memory, and can export them to a file or a collector.
+    A node keeps recent spans in memory and a selection in its history. It can export them to a file or a
+    collector.
 
     Spans are built after a request has completed, if it was sampled, slow, failed or superseded.
     OpenTelemetry's standard `OTEL_*` variables apply where these settings are not given. See
@@ -551,6 +552,30 @@ class Tracing(Section):
     """The size at which the span file is rotated: FILE becomes FILE.1, FILE.1 becomes FILE.2, and so on."""
     file_count_max: int = Field(default=4, ge=0, le=100)
     """The number of rotated span files to keep in addition to FILE."""
+
+
+class History(Section):
+    """The node's record of its past measurements and traces. See docs/history.md."""
+
+    size_bytes_max: int = Field(default=64 * MIB, ge=0, le=1024 * MIB)
+    """The disk space of the directory `history` in the data directory. A larger one keeps more detail.
+
+    The history uses less if space is short. With less than 8 MiB, a short history is kept in memory instead.
+    """
+
+
+class Health(Section):
+    """The delays from which a node counts as slow, even if its peers are equally slow.
+
+    `kvctl health` warns of such a delay, and fails at five times the threshold. 0 disables a check.
+    """
+
+    slow_disk_ms: int = Field(default=20, ge=0, le=60_000)
+    """The threshold for the median duration of a WAL write with its fsync."""
+    slow_event_loop_ms: int = Field(default=20, ge=0, le=60_000)
+    """The threshold for the average time by which timers are late. 0 also ignores a CPU quota."""
+    slow_network_ms: int = Field(default=40, ge=0, le=60_000)
+    """The threshold for the round trip to a peer. Raise it if the nodes are far apart on purpose."""
 
 
 class Metrics(Section):
@@ -622,6 +647,8 @@ class Config(Section):
     faults: Faults = Faults()
     log: Log = Log()
     tracing: Tracing = Tracing()
+    history: History = History()
+    health: Health = Health()
     metrics: Metrics = Metrics()
     etcd: Etcd = Etcd()
 

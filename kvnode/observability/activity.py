@@ -3,6 +3,7 @@
 Accesses and failed comparisons count on the node that a client has called, so that a forwarded request counts
 once. Lock waits and conflicts count on the node where they happen. Contention has a sample of its own,
 because it is usually too rare to appear among the accesses. `api.activity` evaluates the samples.
+Contended keys are also counted while sampling is off, for the history.
 
 Invariant 27: the accesses of a request do not depend on its outcome. A failed transaction may have failed
 because of any of its keys, so its events record the prefix that all these keys share.
@@ -15,6 +16,7 @@ import random
 from collections.abc import Sequence
 from typing import Final
 
+from kvcommon.key_text import abbreviate
 from kvcommon.keyspaces import prefix_of
 from kvnode import rules
 from kvnode.codec.messages import (
@@ -38,6 +40,7 @@ from kvnode.codec.messages import (
 from kvnode.codec.protobuf import UNLIMITED, AnyMessage, Message, Reader
 from kvnode.errors import CompareFailed, KvnodeError
 from kvnode.observability.key_sample import Event, KeySample
+from kvnode.observability.tally import Tally
 from kvnode.protocol.two_phase_commit.locks import Interval
 from kvnode.shard.keyspace.requests import bounds_of
 
@@ -55,13 +58,14 @@ Target = tuple[bytes, bool]
 
 
 class Activity:
-    """The samples of one node. Every `on_` method does nothing while sampling is off."""
+    """The samples of one node."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, rng: random.Random) -> None:
         self._loop = loop
         self._rng = rng
         self._seconds_left = 0
         self.is_on = False
+        self.contended_keys = Tally()
         self.accesses = KeySample(rng, 0.0)
         self.contention = KeySample(rng, 0.0)
 
@@ -142,8 +146,6 @@ class Activity:
 
     def on_response(self, request: AnyMessage, response: bytes, user: str) -> None:
         """Count a failed comparison for each compared key of a transaction that has not succeeded."""
-        if not self.is_on:
-            return
         if isinstance(request, TxnRequest):
             if not _has_succeeded(response):
                 self._count_together(FAILED_COMPARE, _conditions_of(request), "", user)
@@ -153,28 +155,36 @@ class Activity:
 
     def on_error(self, request: AnyMessage | None, error: KvnodeError, user: str) -> None:
         """Count a failed comparison if that is why a client's put or delete has failed."""
-        if self.is_on and error.reason == CompareFailed.reason:
+        if error.reason == CompareFailed.reason:
             self._count_together(FAILED_COMPARE, [request], "", user)
 
     def on_abort(self, txn: TxnRequest, user: str | None) -> None:
         """Count a conflict for each key of a transaction whose attempt another transaction has aborted."""
-        if self.is_on:
-            requests: list[Message | None] = [
-                _request_of(operation) for operation in txn.then + txn.otherwise
-            ]
-            requests.extend(txn.compare)
-            self._count_together(CONFLICT, requests, "", user)
+        requests: list[Message | None] = [_request_of(operation) for operation in txn.then + txn.otherwise]
+        requests.extend(txn.compare)
+        self._count_together(CONFLICT, requests, "", user)
 
     def on_conflict(self, key: bytes, user: str | None) -> None:
         """Count a read that was rejected because another transaction has reserved its key."""
-        if self.is_on and self.contention.is_due():
+        if self._is_contention_due(key, False):
             self.contention.add(Event(CONFLICT, key, False, user, len(key)))
 
     def on_lock_wait(self, keys: bytes | Interval, user: str | None) -> None:
         """Count a wait for a lock or a reservation."""
-        if self.is_on and self.contention.is_due():
-            key = keys if isinstance(keys, bytes) else covering_prefix(keys.start, keys.end or b"")
-            self.contention.add(Event(LOCK_WAIT, key, not isinstance(keys, bytes), user, len(key)))
+        key = keys if isinstance(keys, bytes) else covering_prefix(keys.start, keys.end or b"")
+        is_prefix = not isinstance(keys, bytes)
+        if self._is_contention_due(key, is_prefix):
+            self.contention.add(Event(LOCK_WAIT, key, is_prefix, user, len(key)))
+
+    def _is_contention_due(self, key: bytes, is_prefix: bool) -> bool:
+        """Count a contended key, and return True if the sample takes this event."""
+        if not is_prefix:  # A range may meet another key each time.
+            self.count_contention(key)
+        return self.is_on and self.contention.is_due()
+
+    def count_contention(self, key: bytes) -> None:
+        """Count a wait or a failed attempt on a key for the history."""
+        self.contended_keys.add(abbreviate(key).decode(errors="backslashreplace"), 1)
 
     def _count_together(
         self, kind: int, requests: Sequence[AnyMessage | None], keyspace: str, user: str | None
@@ -187,7 +197,7 @@ class Activity:
                 targets[target] = None
         shared_size = -1
         for key, is_prefix in targets:
-            if self.contention.is_due():
+            if self._is_contention_due(key, is_prefix):
                 if shared_size < 0:
                     keys = [other for other, _ in targets]
                     shared_size = _shared_size(min(keys), max(keys))

@@ -3,6 +3,10 @@
 A request gets spans if it was sampled, was slow, or failed. The last two cases (tail sampling) are limited
 per second. Spans are built from the request's timeline shortly after the response, so that they never delay
 the request and can include the responses of slower followers.
+
+The history needs the slowest and the failed requests of each interval, whatever that limit has let through. A
+request therefore also gets spans if it is the first with its outcome, or clearly the slowest so far, in its
+series and interval. Those spans are not exported.
 """
 
 from __future__ import annotations
@@ -13,11 +17,12 @@ from typing import Any, Final, Protocol
 
 from kvcommon.histogram import Histogram
 from kvnode.config.settings import Tracing as TracingSettings
-from kvnode.observability.slow_log import SlowLog
+from kvnode.observability.slow_log import ADMIN_PREFIX, SlowLog
 from kvnode.observability.span_context import SpanContext
 from kvnode.observability.spans import CONSISTENCIES, Spans
-from kvnode.observability.stages import Clock, Timeline
+from kvnode.observability.stages import CLIENT_QUEUE, Clock, Timeline
 from kvnode.observability.token_bucket import TokenBucket
+from kvnode.observability.trace_selection import EXPECTED, LONG_POLL
 from kvnode.observability.tracing import Tracing
 from kvnode.observability.wal_timings import WalTimings, WalWrite
 from kvnode.types import Seconds
@@ -32,12 +37,8 @@ PENDING_MAX: Final = 10_000
 """The limit on requests that wait for their spans to be built."""
 WINDOW: Final = 2_000
 """The number of requests in a series after which its slow threshold is recomputed."""
-EXPECTED: Final = frozenset(
-    {"OK", "INVALID_ARGUMENT", "COMPARE_FAILED", "LEASE_ENDED", "KEYSPACE_ERROR", "CANCELLED", "WOULD_BLOCK"}
-)
-"""The outcomes that are not failures of the store, and so do not trigger tail sampling."""
-LONG_POLL: Final = "etcd_wait"
-"""The operation of requests that wait for a keyspace's next change. They never count as slow."""
+SLOWEST_FACTOR: Final = 1.25
+"""A request must exceed the slowest one by this factor, or a growing queue would make every request count."""
 
 
 class Later(Protocol):
@@ -61,7 +62,7 @@ class _StageLatency:
 class Series:
     """The latency histograms and outcome counts of one combination of operation and consistency."""
 
-    __slots__ = ("_window", "_window_count", "outcomes", "slow_s", "stages", "whole")
+    __slots__ = ("_window", "_window_count", "failures", "outcomes", "slow_s", "slowest_s", "stages", "whole")
 
     def __init__(self, slow_s: float) -> None:
         self.whole = Histogram()
@@ -69,6 +70,10 @@ class Series:
         self.outcomes: dict[str, int] = {}
         self.slow_s = slow_s
         """The threshold in seconds above which a request counts as slow."""
+        self.slowest_s = 0.0
+        """The duration in seconds from which a request is the slowest of the history's current interval."""
+        self.failures: set[str] = set()
+        """The outcomes with which requests have failed in that interval."""
         self._window = Histogram()
         """The state of `whole` when the current window began."""
         self._window_count = 0
@@ -78,6 +83,8 @@ class Series:
         seconds = timeline.ended - timeline.began
         self.whole.record(int(seconds * 1e6), timeline.count)
         self._record_stages(timeline)
+        if timeline.client_wait_s:
+            self._stage(CLIENT_QUEUE).histogram.record(int(timeline.client_wait_s * 1e6))
         if not timeline.hops:
             # Only the node that first received a request counts its outcome, so that it is not counted twice.
             self.outcomes[outcome] = self.outcomes.get(outcome, 0) + timeline.count
@@ -89,11 +96,15 @@ class Series:
             self._window = self.whole.copy()
         return seconds
 
+    def _stage(self, name: str) -> _StageLatency:
+        latency = self.stages.get(name)
+        if latency is None:
+            latency = self.stages[name] = _StageLatency()
+        return latency
+
     def _record_stages(self, timeline: Timeline) -> None:
         for stage in timeline.stages:
-            latency = self.stages.get(stage.name)
-            if latency is None:
-                latency = self.stages[stage.name] = _StageLatency()
+            latency = self._stage(stage.name)
             latency.is_open = True
             latency.open_s += stage.end - stage.start
         for stage in timeline.stages:
@@ -126,6 +137,7 @@ class Recorder:
         """Apply the slow threshold and the tail sampling rate of `settings`."""
         self._slow_s = settings.slow_ms / 1000 if settings.slow_ms else float("inf")
         self._per_second = settings.tail_samples_per_s_max
+        self._is_sampling = settings.sample_ratio > 0
         self._rate_limit = TokenBucket()
         for series in self.series.values():
             series.slow_s = self._slow_s  # The next window adapts the threshold again.
@@ -157,6 +169,9 @@ class Recorder:
         self.ended += timeline.count
         series = self._series_of(timeline.operation, timeline.consistency)
         seconds = series.record(timeline, outcome, self._slow_s)
+        if timeline.batch is not None:
+            timeline.batch.last_item = timeline
+            timeline.batch = None
         if timeline.operation == LONG_POLL:
             seconds = 0.0
         failed = outcome not in EXPECTED
@@ -164,16 +179,38 @@ class Recorder:
             self._slow_log.log(timeline, outcome, failed)
         span = timeline.span or timeline.parent
         if span is not None and span.is_sampled:
-            self._keep(timeline, outcome, status, "sampled")
-        elif (failed or seconds > series.slow_s) and self.take_tail_sample():
-            self._keep(timeline, outcome, status, "failed" if failed else "slow")
+            self._keep(timeline, outcome, status, "sampled", True)
+        elif (failed or seconds + timeline.client_wait_s > series.slow_s) and self.take_tail_sample():
+            self._keep(timeline, outcome, status, "failed" if failed else "slow", True)
+        if failed and outcome not in series.failures:
+            series.failures.add(outcome)
+            self._keep_for_history(timeline, outcome, status, "failed")
+        if seconds > series.slowest_s:
+            # The first request of an interval is chosen regardless of its duration, like a sampled one.
+            is_typical = self._is_sampling and not series.slowest_s
+            series.slowest_s = SLOWEST_FACTOR * seconds
+            reason = "failed" if failed else "sampled" if is_typical else "slow"
+            self._keep_for_history(timeline, outcome, status, reason)
+
+    def begin_interval(self) -> None:
+        """Begin an interval of the history."""
+        for series in self.series.values():
+            series.slowest_s = 0.0
+            series.failures.clear()
+
+    def _keep_for_history(self, timeline: Timeline, outcome: str, status: str, reason: str) -> None:
+        is_wanted = self.spans.selection.is_on and not timeline.operation.startswith(ADMIN_PREFIX)
+        if is_wanted and not timeline.is_kept and (reason == "sampled" or self._per_second):
+            self._keep(timeline, outcome, status, reason, False)
 
     def take_tail_sample(self) -> bool:
         """Take a token from the tail sampling rate limit. Return False if none is left."""
         return self._rate_limit.take(self.clock(), self._per_second)
 
-    def _keep(self, timeline: Timeline, outcome: str, status: str, reason: str) -> None:
-        if len(self._pending) < PENDING_MAX:
+    def _keep(self, timeline: Timeline, outcome: str, status: str, reason: str, is_exported: bool) -> None:
+        if len(self._pending) < PENDING_MAX or not is_exported:
+            timeline.is_kept = True
+            timeline.is_exported = is_exported
             self._pending.append((timeline, outcome, status, reason))
             self._schedule(SPANS_AFTER_S)
 
@@ -209,7 +246,7 @@ class Recorder:
         timeline, outcome, status, reason = self._pending.popleft()
         self.spans.request(timeline, outcome, status, reason)
         write = self._times.write_of(*timeline.log_position) if timeline.log_position else None
-        if write is not None and write.done and timeline.span is not None:
+        if write is not None and write.done and timeline.span is not None and timeline.is_exported:
             self._batches.setdefault(write.number, (write, []))[1].append(timeline.span)
 
     def _make_spans_of_batches(self) -> None:

@@ -1,7 +1,8 @@
 """Instruments calls of the public gRPC services with a trace context and a timeline.
 
 This module reads the W3C Trace Context headers and `x-kvnode-timing: 1`, which requests the stage durations
-in the trailing metadata. The originator of a trace decides whether it is sampled.
+in the trailing metadata. It also reads the time that a request has waited in the SDK. The originator of a
+trace decides whether it is sampled.
 
 Spans follow the semantic conventions at https://opentelemetry.io/docs/specs/semconv/rpc/grpc/.
 """
@@ -26,6 +27,8 @@ from kvnode.observability.tracing import Tracing
 
 TIMING: Final = "x-kvnode-timing"
 NONBLOCKING: Final = "x-kvnode-nonblocking"
+CLIENT_WAIT: Final = "x-kvnode-client-wait-ms"
+_CLIENT_WAIT_DIGITS_MAX: Final = 5
 
 Metadata = Iterable[tuple[str, str | bytes]]
 Trailers = tuple[tuple[str, str], ...]
@@ -39,6 +42,7 @@ class Headers:
         self.tracestate = tracestate
         self.wants_timing = wants_timing
         self.is_nonblocking = False
+        self.client_wait_s = 0.0
 
     def remote_span(self) -> SpanContext | None:
         """Return the caller's span context, or None if it sent no valid one."""
@@ -57,6 +61,9 @@ def headers_of(metadata: Metadata | None) -> Headers:
             headers.wants_timing = value in ("1", b"1")
         elif key == NONBLOCKING:
             headers.is_nonblocking = value in ("1", b"1")
+        elif key == CLIENT_WAIT and isinstance(value, str):
+            if len(value) <= _CLIENT_WAIT_DIGITS_MAX and value.isdecimal():
+                headers.client_wait_s = int(value) / 1000
     return headers
 
 
@@ -73,6 +80,7 @@ class RpcInstrumentation:
         span = self._tracing.begin(remote)
         timeline = self._recorder.begin(operation, consistency, span, remote)
         timeline.peer = peer
+        timeline.client_wait_s = headers.client_wait_s
         return timeline
 
     def start_batch_item(
@@ -83,6 +91,8 @@ class RpcInstrumentation:
         span = None if remote is None else self._tracing.begin(remote)
         timeline = self._recorder.begin(operation, consistency, span, remote or batch.span)
         timeline.set_attribute("kvnode.batch.index", number)
+        timeline.batch = batch
+        timeline.user = batch.user
         return timeline
 
     def count_rejected(self, operation: str, error: KvnodeError) -> None:

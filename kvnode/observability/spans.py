@@ -13,7 +13,8 @@ from typing import Any, Final
 
 from kvapi.v1 import kv_pb2
 from kvnode.observability.span_context import SpanContext, child_of, root
-from kvnode.observability.stages import WAL_WRITE, Stage, Timeline
+from kvnode.observability.stages import BATCH_OPS, WAL_WRITE, Stage, Timeline
+from kvnode.observability.trace_selection import TraceSelection
 from kvnode.observability.tracing import Span, Tracing
 from kvnode.observability.wal_timings import FollowerAppend, WalTimings, WalWrite
 
@@ -34,16 +35,25 @@ CONSISTENCIES: Final[dict[int, str]] = {
 _KV_METHODS: Final[dict[str, str]] = {
     name.lower(): name for name in kv_pb2.DESCRIPTOR.services_by_name["KV"].methods_by_name
 }
+DELAY_S_MIN: Final = 0.005
+"""Spans omit a shorter lag of an event loop or delay of the network, which a healthy node has too."""
+
+DelaysOf = Callable[[str], tuple[float, float]]
+"""Returns the recent lag of a peer's event loop, and the network's part of a round trip to it, in seconds.
+
+The empty name stands for this node, and for its round trip to a majority.
+"""
 
 
 class Spans:
-    """Builds a node's spans and emits them to `Tracing`."""
+    """Builds a node's spans, and passes them to `Tracing` and to the selection for the history."""
 
     def __init__(
         self,
         tracing: Tracing,
         times: WalTimings,
         failed_nodes: Callable[[], Sequence[str]],
+        delays_of: DelaysOf,
         wall_ns: Callable[[], int] = time.time_ns,
     ) -> None:
         self._tracing = tracing
@@ -51,27 +61,24 @@ class Spans:
         self._wall_ns = wall_ns
         self._failed_nodes = failed_nodes
         """Returns the nodes that this node currently considers FAILED."""
+        self._delays_of = delays_of
+        self.selection = TraceSelection()
         self._offset_ns = 0
         """The offset from the stage clock to the wall clock."""
 
     # ---- requests ------------------------------------------------------------------------------------------
 
     def request(self, timeline: Timeline, outcome: str, status: str, sampled_by: str) -> None:
-        """Emit the spans of a completed request. `sampled_by` is the reason why it was selected."""
+        """Build the spans of a completed request. `sampled_by` is the reason why it was selected."""
         self._update_clock_offset()
         span = timeline.own_span()
-        spans = [self._stage(span, stage) for stage in timeline.stages]
-        for call in timeline.parallel_spans or []:
-            attributes = dict(call.attributes)
-            spans.append(self._span(call.name, call.span, call.parent, call.start, call.end, attributes))
-        if timeline.log_position is not None:
-            shard, index = timeline.log_position
-            commit = self._times.commit_of(shard, index)
-            appends = self._times.appends_of(shard, index)
-            spans += [
-                self._append(span, peer, append, commit is not None and commit.by == peer)
-                for peer, append in appends.items()
-            ]
+        spans = self._children(timeline, span, False)
+        item = timeline.last_item
+        if item is not None and not (item.is_exported and item.parent is span):
+            # The operation has no spans in this trace, so its stages appear directly in the batch's stage.
+            for stage in [each for each in spans if each.name == BATCH_OPS][-1:]:
+                stage.attributes |= item.attributes or {}
+                spans += self._children(item, stage.context, True)
         name = _name(timeline.operation) if timeline.peer is None else method_of(timeline)
         attributes = self._attributes(timeline, outcome, status, sampled_by)
         own = self._span(name, span, timeline.parent, timeline.began, timeline.ended, attributes)
@@ -80,7 +87,22 @@ class Spans:
         # Emit the request's own span last. Exporters may split a batch, and a reader that finds this span
         # must also find its children.
         spans.append(own)
-        self._tracing.emit(spans)
+        self.selection.offer(spans)
+        if timeline.is_exported:
+            self._tracing.emit(spans)
+
+    def _children(self, timeline: Timeline, parent: SpanContext, is_copy: bool) -> list[Span]:
+        """Return the spans below a request. A copy has new ids, so it has no children on other nodes."""
+        spans = [self._stage(parent, stage, None if is_copy else stage.span) for stage in timeline.stages]
+        for call in [] if is_copy else timeline.parallel_spans or []:
+            attributes = dict(call.attributes)
+            spans.append(self._span(call.name, call.span, call.parent, call.start, call.end, attributes))
+        if timeline.log_position is not None:
+            shard, index = timeline.log_position
+            commit = self._times.commit_of(shard, index)
+            for peer, append in self._times.appends_of(shard, index).items():
+                spans += self._append(parent, peer, append, commit is not None and commit.by == peer)
+        return spans
 
     def _attributes(self, timeline: Timeline, outcome: str, status: str, sampled_by: str) -> dict[str, Any]:
         attributes: dict[str, Any] = {"kvnode.sampled_by": sampled_by}
@@ -106,6 +128,9 @@ class Spans:
             attributes["user.name"] = timeline.user
         if timeline.size_bytes:
             attributes["kvnode.request.size"] = timeline.size_bytes
+        if timeline.client_wait_s:
+            attributes["kvnode.client.wait_us"] = int(timeline.client_wait_s * 1e6)
+        attributes |= self._delays("")
         if timeline.attributes:
             attributes |= timeline.attributes
         if outcome != "OK":
@@ -117,7 +142,17 @@ class Spans:
             attributes["kvnode.nodes.failed"] = list(failed)
         return attributes
 
-    def _stage(self, parent: SpanContext, stage: Stage) -> Span:
+    def _delays(self, peer: str) -> dict[str, Any]:
+        """Return the measurements that may explain the time which no stage has measured."""
+        lag_s, network_s = self._delays_of(peer)
+        attributes: dict[str, Any] = {}
+        if lag_s >= DELAY_S_MIN:
+            attributes["kvnode.event_loop.lag_us"] = int(lag_s * 1e6)
+        if network_s >= DELAY_S_MIN:
+            attributes["kvnode.network.delay_us"] = int(network_s * 1e6)
+        return attributes
+
+    def _stage(self, parent: SpanContext, stage: Stage, span: SpanContext | None) -> Span:
         attributes: dict[str, Any] = {"kvnode.stage": stage.name}
         detail = stage.attributes
         if isinstance(detail, WalWrite):
@@ -126,23 +161,33 @@ class Spans:
             attributes["kvnode.quorum.node"] = detail
         elif detail is not None:
             attributes |= detail
-        span = stage.span or child_of(parent)
-        return self._span(stage.name, span, parent, stage.start, stage.end, attributes)
+        return self._span(stage.name, span or child_of(parent), parent, stage.start, stage.end, attributes)
 
-    def _append(self, parent: SpanContext, peer: str, append: FollowerAppend, is_decisive: bool) -> Span:
-        round_trip_us = int((append.answered - append.sent) * 1e6)
-        attributes = {
+    def _append(
+        self, parent: SpanContext, peer: str, append: FollowerAppend, is_decisive: bool
+    ) -> list[Span]:
+        """Return the span of an append, and that of the follower's fsync if it had one."""
+        transit_us = max(int((append.answered - append.sent) * 1e6) - append.total_us, 0)
+        attributes: dict[str, Any] = {
             "kvnode.node": peer,
             "kvnode.quorum": is_decisive,
             "kvnode.append.total_us": append.total_us,
-            "kvnode.append.network_us": max(round_trip_us - append.total_us, 0),
+            "kvnode.append.transit_us": transit_us,
             "kvnode.append.wal_queue_us": append.wal_queue_us,
             "kvnode.append.wal_write_us": append.wal_write_us,
             "kvnode.append.fsync_us": append.fsync_us,
         }
         if append.was_throttled:
             attributes["kvnode.append.was_throttled"] = True
-        return self._span("append", child_of(parent), parent, append.sent, append.answered, attributes)
+        attributes |= self._delays(peer)
+        span = child_of(parent)
+        spans = [self._span("append", span, parent, append.sent, append.answered, attributes)]
+        if append.fsync_us:
+            # The follower reports only durations, so this assumes that both directions took equally long.
+            end = append.answered - transit_us / 2e6
+            start = max(end - append.fsync_us / 1e6, append.sent)
+            spans.append(self._span("fsync", child_of(span), span, start, end, {"kvnode.node": peer}))
+        return spans
 
     # ---- background work -----------------------------------------------------------------------------------
 
@@ -181,6 +226,7 @@ class Spans:
         )
         span.is_error = failed
         span.links = links
+        self.selection.offer([span])
         self._tracing.emit([span])
 
     def _update_clock_offset(self) -> None:

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from kvnode.observability.wal_timings import WalTimings, WalWrite
     from kvnode.types import Index, NodeName, Shard
 
+CLIENT_QUEUE: Final = "client.queue"
+"""The request has waited in the SDK before it was sent. This time precedes the timeline."""
 ADMISSION: Final = "admission"
 """The request is validated and routed."""
 QUEUE: Final = "queue"
@@ -121,13 +123,18 @@ class Timeline:
         "_clock",
         "_span",
         "attributes",
+        "batch",
         "began",
+        "client_wait_s",
         "consistency",
         "count",
         "current",
         "ended",
         "hops",
+        "is_exported",
+        "is_kept",
         "is_traced",
+        "last_item",
         "log_position",
         "operation",
         "parallel_spans",
@@ -182,6 +189,16 @@ class Timeline:
         """The size of the request's message, or 0 if it is unknown."""
         self.log_position: tuple[Shard, Index] | None = None
         """The shard and log index of the request's entry."""
+        self.client_wait_s = 0.0
+        """The time for which the request has waited in its client, as far as the client has reported it."""
+        self.batch: Timeline | None = None
+        """The timeline of the batch that contains this operation, until the operation ends."""
+        self.last_item: Timeline | None = None
+        """For a batch, the operation that has ended last. It explains the stage `BATCH_OPS`."""
+        self.is_kept = False
+        """True if the request was selected to get spans."""
+        self.is_exported = False
+        """True if its spans are also kept in memory and exported, and not only offered to the history."""
 
     def enter(
         self, stage: str, attributes: Attributes | None = None, span: SpanContext | None = None

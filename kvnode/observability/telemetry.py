@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from kvnode.config.settings import Tracing as TracingSettings
 from kvnode.observability.recorder import Later, Recorder
-from kvnode.observability.spans import Spans
+from kvnode.observability.spans import DelaysOf, Spans
 from kvnode.observability.stages import Clock
 from kvnode.observability.tracing import Tracing
 from kvnode.observability.wal_timings import WalTimings
@@ -29,6 +29,7 @@ class Telemetry:
         wall_ms: Callable[[], int] = lambda: 0,
         process: str = "",
         failed_nodes: Callable[[], Sequence[NodeName]] = tuple,
+        delays_of: DelaysOf = lambda _: (0.0, 0.0),
     ) -> None:
         self.clock = clock
         self.wall_ms = wall_ms
@@ -36,7 +37,7 @@ class Telemetry:
             TracingSettings(sample_ratio=0, tail_samples_per_s_max=0), silent=True
         )
         self.times = WalTimings(clock, process)
-        self.spans = Spans(self.tracing, self.times, failed_nodes)
+        self.spans = Spans(self.tracing, self.times, failed_nodes, delays_of)
         self.recorder = Recorder(clock, self.spans, self.tracing, self.times, later or _never)
 
 

@@ -73,6 +73,10 @@ class Span:
         self.is_error = False
         self.links: Sequence[SpanContext] = ()
 
+    def overlaps(self, from_ms: int, to_ms: int) -> bool:
+        """Return True if a part of the span lies in a period of Unix milliseconds, whose end may be 0."""
+        return self.end_ns >= from_ms * 1_000_000 and (not to_ms or self.start_ns < to_ms * 1_000_000)
+
 
 class Tracing:
     """Makes the sampling decision for new traces, and exports the spans of this process."""
@@ -142,14 +146,22 @@ class Tracing:
                 for processor in self._processors:
                     processor.on_end(readable)
 
-    def latest(self, trace_id: str = "", spans_max: int = 0) -> list[str]:
-        """Return recent spans as OTLP JSON lines. The default of each argument means no restriction."""
-        found = [span for span in list(self._latest) if not trace_id or span.context.trace_id == trace_id]
+    def latest(self, trace_id: str = "", spans_max: int = 0, from_ms: int = 0, to_ms: int = 0) -> list[str]:
+        """Return the recent spans of the traces with an id prefix and in a period, as OTLP JSON lines.
+
+        The default of each argument means no restriction.
+        """
+        spans = [span for span in list(self._latest) if span.context.trace_id.startswith(trace_id)]
+        traces = {span.context.trace_id for span in spans if span.overlaps(from_ms, to_ms)}
+        found = [span for span in spans if span.context.trace_id in traces]
         wanted = found[-spans_max:] if spans_max else found
         return [
-            as_line([self._readable(span) for span in wanted[at : at + SPANS_PER_LINE]])
-            for at in range(0, len(wanted), SPANS_PER_LINE)
+            self.line_of(wanted[at : at + SPANS_PER_LINE]) for at in range(0, len(wanted), SPANS_PER_LINE)
         ]
+
+    def line_of(self, spans: list[Span]) -> str:
+        """Encode spans as one line of OTLP JSON. Any thread may call this."""
+        return as_line([self._readable(span) for span in spans])
 
     def _readable(self, span: Span) -> ReadableSpan:
         return ReadableSpan(

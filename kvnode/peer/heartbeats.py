@@ -403,6 +403,8 @@ class Heartbeats:
             self._disconnected[peer] = None
             self._detector.on_connection_lost(peer, self._loop.time(), refused=error.refused)
             self._on_liveness_change()
+        elif not error.refused:
+            self._detector.degradation.on_heartbeat_lost(peer)
 
     def _on_success(self, schedule: _Schedule, response: HeartbeatResponse) -> None:
         now = self._driver.time()

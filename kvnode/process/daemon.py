@@ -62,7 +62,7 @@ from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import ThreadWorker
 from kvnode.security.audit import Audit
 from kvnode.security.authenticator import Authenticator
-from kvnode.server import Server, build_metrics
+from kvnode.server import Server, build_history, build_metrics
 from kvnode.shard.failed_entry import failure_in
 from kvnode.startup_errors import cannot_start
 from kvnode.storage.directory import (
@@ -92,6 +92,8 @@ STOP_MARGIN: Seconds = 0.1
 """The margin between the deadline of the last shutdown step and `STOP_MAX`."""
 SPANS_MAX: Seconds = 0.3
 """The time limit for exporting the last spans. An unresponsive collector must not delay the exit."""
+HISTORY_MAX: Seconds = 0.2
+"""The time limit for storing the last interval of the history."""
 FIRST_HEARTBEAT_TIMEOUT: Seconds = 0.5
 """The time limit at startup for the first heartbeat exchange with each peer."""
 HEALTH_INTERVAL: Seconds = 0.5
@@ -207,7 +209,9 @@ class Process:
         ApplyMarker(Path(config.node.data_dir)).attach(node.replicas)
         node.add_map_listener(self._on_map)
         listener = self._new_listener(env)
-        metrics = self._build_metrics(listener)
+        loop_lag = LoopLag(loop)
+        metrics = self._build_metrics(listener, loop_lag)
+        self._history = build_history(node, loop_lag.lags, self._disk, ThreadWorker("history", loop))
         self._server = Server(
             listener,
             node,
@@ -217,12 +221,14 @@ class Process:
             self._authenticator,
             metrics,
             FaultService(injector, node.serving.lessor) if injector else None,
+            self._history,
         )
         # From now on peers rely on this node, so a signal must cause a graceful shutdown. Until now, the
         # handler in `__main__` has exited immediately.
         loop.add_signal_handler(signal.SIGTERM, self._end, OK)
         loop.add_signal_handler(signal.SIGINT, self._end, OK)
         node.start()
+        self._history.start()
         port = await self._server.listener.start()
         self._etcd_ports = self._server.etcd_ports
         for etcd_port in self._etcd_ports:
@@ -425,9 +431,8 @@ class Process:
             io_budget=io_budget,
         )
 
-    def _build_metrics(self, listener: Listener) -> Metrics:
+    def _build_metrics(self, listener: Listener, loop_lag: LoopLag) -> Metrics:
         """Begin to measure the process, and return its metrics together with the node's."""
-        loop_lag = LoopLag(self._loop)
         gc_pauses = GcPauses()
         loop_lag.start()
         gc_pauses.start()
@@ -529,6 +534,7 @@ class Process:
             logger.critical("graceful shutdown failed; unacknowledged writes may be lost", error=str(error))
             return exit_code(error)
         self._node.core.telemetry.recorder.flush()
+        await self._history.stop(HISTORY_MAX)
         self._authenticator.audit.flush()
         self._tracing.shutdown(SPANS_MAX)
         logger.info("stopped", seconds=round(self._loop.time() - began, 3))

@@ -52,6 +52,11 @@ RELOADABLE: Mapping[str, Callable[[Running, Config], None]] = {
     "tracing.head_sample_base_rate_max": _apply_tracing,
     "tracing.slow_ms": _apply_tracing,
     "tracing.tail_samples_per_s_max": _apply_tracing,
+    # The history reads these from the node's configuration whenever it needs them.
+    "history.size_bytes_max": lambda running, config: None,
+    "health.slow_disk_ms": lambda running, config: None,
+    "health.slow_event_loop_ms": lambda running, config: None,
+    "health.slow_network_ms": lambda running, config: None,
 }
 """The settings that can change while the node runs, each with the function that applies it."""
 

@@ -22,6 +22,7 @@ from typing import Final, TypeVar
 from kvnode import limits
 from kvnode.invariant import InvariantViolated
 from kvnode.observability.stages import QUEUE, UNTIMED, WRITE_QUEUE, Timeline
+from kvnode.observability.tally import Tally
 from kvnode.scheduling.fair_queue import FairQueue, Job
 from kvnode.shard.budget import WorkMeter
 from kvnode.types import Seconds
@@ -66,6 +67,8 @@ class Scheduler:
         self._on_fatal = on_fatal
         self.turns = FairQueue(limits.REQUESTS_WORK_MAX)
         self.writes = FairQueue(limits.WRITE_SEATS)
+        self.work_by_flow = Tally()
+        """The work of `charge_request`, from which the history names the client behind a heavy load."""
         self._divisor = 1
         """Divides the work of a turn and the number of seats."""
         self._has_seen_light = False
@@ -112,6 +115,7 @@ class Scheduler:
 
         Later turns are shorter by this work, because most of it happens outside the request's own turn.
         """
+        self.work_by_flow.add(flow, work)
         self._owed_work += work
         self._estimated_work += work
         self._meter.total += work

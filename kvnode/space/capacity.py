@@ -12,7 +12,7 @@ from kvnode.errors import UnusableDirectory
 from kvnode.invariant import invariant
 from kvnode.limits import LOG_SIZE_BYTES_MAX
 from kvnode.storage import wal
-from kvnode.storage.directory import STORE_NAME
+from kvnode.storage.directory import HISTORY_NAME, STORE_NAME
 from kvnode.storage.disk import BALLAST_NAME, DiskUsage
 
 LOG_SIZE_BYTES_MIN: Final = 64 * 1024
@@ -24,7 +24,7 @@ _DIRECTORY_LOGS: Final = 24
 """An automatic log size is at most this fraction of the directory, so that most of it holds data."""
 _STORE_LOGS: Final = 8
 """The smallest store as a multiple of the log size. A third of that store is its reserve."""
-_OWN_PREFIXES: Final = ("log-", STORE_NAME, BALLAST_NAME)
+_OWN_PREFIXES: Final = ("log-", STORE_NAME, BALLAST_NAME, HISTORY_NAME)
 
 
 def mib(size_bytes: int) -> str:
@@ -185,8 +185,15 @@ def retention_bytes(usage: DiskUsage, capacity: Capacity, layout: Layout, used_b
     before it runs out (invariant 31). A backlog that is much larger than the store costs more than a
     snapshot.
     """
-    free_bytes = usage.free_bytes
-    if usage.quota_bytes:
-        free_bytes = min(free_bytes, usage.quota_bytes - sum(usage.sizes.values()))
-    free_bytes += usage.retained_bytes - capacity.reserve_bytes
-    return max(0, min(free_bytes // 4, used_bytes + max(2 * layout.segment_bytes, CHEAP_BACKLOG_BYTES)))
+    spare_bytes = _spare_bytes(usage, capacity, usage.retained_bytes)
+    return min(spare_bytes // 4, used_bytes + max(2 * layout.segment_bytes, CHEAP_BACKLOG_BYTES))
+
+
+def history_bytes(usage: DiskUsage, capacity: Capacity) -> int:
+    """Return the space that the history may take. Like the retained segments, it yields to the data."""
+    return _spare_bytes(usage, capacity, usage.sizes.get(HISTORY_NAME, 0)) // 4
+
+
+def _spare_bytes(usage: DiskUsage, capacity: Capacity, held_bytes: int) -> int:
+    """Return the free space beyond the store's reserve, if files of `held_bytes` were deleted."""
+    return max(0, usage.available_bytes + held_bytes - capacity.reserve_bytes)

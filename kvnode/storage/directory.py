@@ -19,6 +19,8 @@ from kvnode.storage.disk import BALLAST_NAME, RealDisk, lock_directory
 
 STORE_NAME = "store"
 """The subdirectory that holds the LMDB environment."""
+HISTORY_NAME = "history"
+"""The subdirectory of `kvnode.history`. It is not validated, because its state must never prevent a start."""
 APPLY_MARKER_NAME = "applying"
 """The file of `kvnode.process.apply_marker`."""
 RUN_MARKER_NAME = "running"
@@ -60,7 +62,7 @@ def lock_data_dir(directory: str | Path) -> int:
 
 def has_only_own_files(directory: Path) -> bool:
     """Return True if a node has created every entry of a data directory."""
-    return all(_OWN_FILE.fullmatch(name) for name in os.listdir(directory))
+    return all(_OWN_FILE.fullmatch(name) or name == HISTORY_NAME for name in os.listdir(directory))
 
 
 def delete_data_dir(directory: Path) -> None:

@@ -62,6 +62,13 @@ class DiskUsage(NamedTuple):
     """The disk space of each directory entry, including the ballast and whole subdirectories."""
 
     @property
+    def available_bytes(self) -> int:
+        """The free space in the file system or the rest of the quota, whichever is smaller."""
+        if not self.quota_bytes:
+            return self.free_bytes
+        return min(self.free_bytes, self.quota_bytes - sum(self.sizes.values()))
+
+    @property
     def retained_bytes(self) -> int:
         """The disk space of the retained WAL segments."""
         return sum(size_bytes for name, size_bytes in self.sizes.items() if name.startswith(RETAINED_PREFIX))

@@ -64,6 +64,8 @@ class WatcherOpener:
         """
         replica = group.replica
         watch_filter = Filter.of(request)
+        if request.prefix.startswith(b"lock/{") and request.start:  # The SDK waits for a lock in this way.
+            self.services.activity.count_contention(request.prefix)
         self.services.proposer.check_generation(request.session if request.consistency == SESSION else b"")
         resume = session.decode(request.resume)
         # Another generation may have had other shards, so any of its positions concerns this shard.

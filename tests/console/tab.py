@@ -58,7 +58,7 @@ class Tab:
         contrast_only = {"runOnly": ["color-contrast"], "resultTypes": ["violations"]}
         for theme, options in (("light", {"resultTypes": ["violations"]}), ("dark", contrast_only)):
             self.page.emulate_media(color_scheme="light" if theme == "light" else "dark")
-            assert [
+            found = [
                 (
                     theme,
                     violation["id"],
@@ -66,4 +66,5 @@ class Tab:
                 )
                 for violation in Axe().run(self.page, options=options).response["violations"]
                 if violation["impact"] in ("serious", "critical")
-            ] == []
+            ]
+            assert not found, found

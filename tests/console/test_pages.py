@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from pathlib import Path
 from unittest import mock
 from urllib.parse import quote
@@ -29,6 +30,9 @@ SETTINGS = {
     "failure_detection.degraded_disk_ms": 0,
     "failure_detection.degraded_event_loop_ms": 0,
     "failure_detection.degraded_network_ms": 0,
+    "health.slow_disk_ms": 0,
+    "health.slow_event_loop_ms": 0,
+    "health.slow_network_ms": 0,
 }
 
 
@@ -200,6 +204,7 @@ def test_heat_map_is_selected_by_mouse_and_keyboard_and_leads_to_a_transaction(
     tab: Tab, shared: Setup
 ) -> None:
     keys = [f"spread/{number}" for number in range(12)]
+    since = datetime.now(UTC).isoformat()  # Other tests run transactions on other shards.
     for _ in range(60):  # One in five is traced.
         shared.client.txn().then(*(kvclient.Put(key, "x") for key in keys)).commit()
     tab.open(shared.console, "latency?refresh=1")
@@ -222,7 +227,8 @@ def test_heat_map_is_selected_by_mouse_and_keyboard_and_leads_to_a_transaction(
     tab.see("Where their time went")
     selected, total = (word for word in tab.page.inner_text("#selected h2").split() if word[0].isdigit())
     assert (selected, "operation=txn" in tab.page.url) == (total, True)
-    listed = kvctl(shared.cluster, "trace", "list", "--where", "sampled_by=sampled,operation=txn")
+    where = "sampled_by=sampled,operation=txn"
+    listed = kvctl(shared.cluster, "trace", "list", "--since", since, "--where", where)
     tab.page.fill("[name=id]", next(one["trace_id"] for one in listed["requests"] if one["shard"] is None))
     tab.click("Open")
     tab.see("prepare", "#participants")

@@ -229,7 +229,6 @@ async def test_clock_fault_shifts_only_that_nodes_timestamps(
     cluster: Playground, faults: FaultClient
 ) -> None:
     """The node's hybrid logical clock jumps five seconds ahead, and does not go back when the fault ends."""
-    faults.inject(cluster.node("n2").address, clock_fault(offset_ms=5000))
 
     async def clock_ms(name: str) -> int:
         async with harness.connect_node(cluster.node(name).address) as node:
@@ -240,6 +239,12 @@ async def test_clock_fault_shifts_only_that_nodes_timestamps(
         # The local clock is read last, so a delay can only make the node seem less far ahead.
         return await clock_ms(name) - time.time() * 1000 > by_ms
 
+    async def are_on_time() -> bool:
+        return not any([await is_ahead(name, 200) for name in cluster.names])
+
+    # A node that an earlier test has killed resumes at its stored clock bound, which is ahead.
+    await harness.until_async(are_on_time, what="clocks that are on time")
+    faults.inject(cluster.node("n2").address, clock_fault(offset_ms=5000))
     await harness.until_async(lambda: is_ahead("n2", 4000), what="a clock that is ahead")
     assert [await is_ahead(name, 1000) for name in ("n1", "n3")] == [False, False]
     before_healing = await clock_ms("n2")

@@ -84,7 +84,7 @@ MAY_CALL = {
     },
     "Backup.BeginBackup Backup.ReadBackup Backup.KeepBackup Backup.EndBackup": {"auditor", "admin", "n2"},
     "Backup.RecordBackup": {"auditor", "admin", "n2"},
-    "Cluster.Status Cluster.Events Cluster.Stats Cluster.Latency Cluster.Availability": {
+    "Cluster.Status Cluster.Events Cluster.Stats Cluster.Latency Cluster.Availability Cluster.History": {
         "operator",
         "admin",
         "n2",

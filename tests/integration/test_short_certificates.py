@@ -8,7 +8,7 @@ import pytest
 
 from kvcommon.credentials import DIRECTORY_VARIABLE
 from tests.support import harness
-from tests.support.cluster import create_cluster
+from tests.support.cluster import STABLE_LEADERS, create_cluster
 from tests.support.pki import DAY, Issued
 from tests.support.secured import SETTINGS, kvctl
 
@@ -21,7 +21,7 @@ def test_health_depends_on_remaining_certificate_lifetime(
     """`kvctl health` passes with a third of the lifetime left, warns at a tenth, and fails at a fiftieth."""
     authority = Issued("orders", Issued("root"), is_intermediate=True)
     monkeypatch.setenv(DIRECTORY_VARIABLE, str(Issued("admin", authority).write(tmp_path / "admin")))
-    cluster = create_cluster(tmp_path / "cluster", 1, 1, SETTINGS, "kvwire")
+    cluster = create_cluster(tmp_path / "cluster", 1, 1, SETTINGS | STABLE_LEADERS, "kvwire")
     directory = cluster.nodes[0].config_path.with_name("credentials")
 
     def issue(share_left: float) -> None:

@@ -126,7 +126,7 @@ async def test_stages_account_for_duration_of_all_operations(cluster: Playground
         for trace in store.traces():
             for request in trace.requests():
                 assert sum(step.self_ns for step in critical_path(request)) == request.duration_ns
-        for stage in ("network", "fsync", "batch"):  # The stages that the tools derive must be present too.
+        for stage in ("transit", "fsync", "batch"):  # The stages that the tools derive must be present too.
             assert (
                 store.query("select count(*) as number from steps where stage = ? and ns > 0", [stage])[0][
                     "number"
@@ -152,7 +152,7 @@ async def test_traces_and_latency_of_live_nodes_agree_with_their_files(
     assert {item["trace_id"] for item in mine} <= live
     assert live <= {item["trace_id"] for item in everything}
     drawn = kvctl(cluster, "trace", "show", mine[0]["trace_id"][:16], str(cluster.directory), str(tmp_path))
-    assert {"Put", "client.call", "wal_write", "fsync", "network"} <= {
+    assert {"Put", "client.call", "wal_write", "fsync", "transit"} <= {
         span["name"] for span in drawn["spans"]
     }
     exact = kvctl(cluster, "latency", str(tmp_path), "--no-stages")["series"]

@@ -21,7 +21,12 @@ from tests.support.cluster import STABLE_LEADERS, create_cluster, start_cluster
 
 pytestmark = pytest.mark.any_transport
 
-SETTINGS = {**STABLE_LEADERS, **harness.SMALL_STORAGE, **harness.EARLY_SNAPSHOTS}
+SETTINGS = {
+    **{name: value for name, value in STABLE_LEADERS.items() if not name.startswith("health.")},
+    **harness.SMALL_STORAGE,
+    **harness.EARLY_SNAPSHOTS,
+}
+"""The previous build has no section `health`."""
 ACCOUNTS = [f"account/{number}" for number in range(6)]
 
 

@@ -31,6 +31,9 @@ STABLE_LEADERS = {
     "failure_detection.degraded_disk_ms": 0,
     "failure_detection.degraded_event_loop_ms": 0,
     "failure_detection.degraded_network_ms": 0,
+    "health.slow_disk_ms": 0,
+    "health.slow_event_loop_ms": 0,
+    "health.slow_network_ms": 0,
 }
 """Settings under which leaders move only when a test moves them, even if a process stalls for two seconds.
 

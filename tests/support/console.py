@@ -6,7 +6,7 @@ import http.client
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from typing import NamedTuple
 from urllib.parse import urlsplit
@@ -53,9 +53,9 @@ class Console:
 
 
 @contextmanager
-def running_console(*arguments: object) -> Iterator[Console]:
+def running_console(*arguments: object, python: Sequence[str] = (sys.executable,)) -> Iterator[Console]:
     """Run `kvctl ui` during the block, and check that it has printed no traceback."""
-    command = [sys.executable, "-m", "kvctl", "ui", *map(str, arguments)]
+    command = [*python, "-m", "kvctl", "ui", *map(str, arguments)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:

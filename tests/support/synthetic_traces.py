@@ -195,7 +195,7 @@ class Put:
                 "kvnode__append__wal_write_us": (one.write + one.fsync) * 1000,
                 "kvnode__append__fsync_us": one.fsync * 1000,
                 "kvnode__append__total_us": one.total * 1000,
-                "kvnode__append__network_us": one.network * 1000,
+                "kvnode__append__transit_us": one.network * 1000,
             }
             scene.add("append", sent, answers[name], server, node=self.leader, **append)
         return scene

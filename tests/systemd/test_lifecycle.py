@@ -9,6 +9,7 @@ import socket
 import pytest
 
 import kvclient
+from kvnode.history.store import FILE_NAME
 from tests.support import downtime
 from tests.systemd.deployment import Deployment
 from tests.systemd.sandbox.journal import ERROR, Entry
@@ -70,6 +71,15 @@ def test_acknowledged_writes_survive_sigkill_of_all_nodes(host: Deployment) -> N
     for name in host.names:
         host.await_restart(name, before[name])
     assert host.with_client(lambda client: _missing(client, keys)) == []
+
+
+def test_history_reaches_the_disk_within_the_units_sandbox(host: Deployment) -> None:
+    """SQLite makes system calls that the rest of a node does not."""
+    host.start_all()
+    host.stop()
+    query = "import sqlite3, sys; next(sqlite3.connect(sys.argv[1]).execute('select 1 from intervals'))"
+    for name in host.names:
+        host.machine.run("python3", "-c", query, f"/var/lib/kvnode/{name}/history/{FILE_NAME}")
 
 
 def test_watchdog_restarts_a_hung_node(host: Deployment) -> None:

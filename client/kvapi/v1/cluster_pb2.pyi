@@ -196,7 +196,7 @@ class GossipedPeer(_message.Message):
     def __init__(self, suspected_by: _Optional[str] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("node", "unreachable_peers", "broken_links", "gossiped_peers", "etcd_ports", "accepts_anonymous", "version", "uptime_ms", "shards", "log_size_bytes", "store_size_bytes", "free_bytes", "memory_bytes", "out_of_space", "transport", "certificate_expires_s", "damaged_shards", "restoring", "split_restore", "certificate_warning", "certificate_critical", "store_used_bytes", "store_limit_bytes", "store_full", "store_full_reason", "compaction", "compiled", "snapshots", "handoff_eventual")
+    __slots__ = ("node", "unreachable_peers", "broken_links", "gossiped_peers", "etcd_ports", "accepts_anonymous", "version", "uptime_ms", "shards", "log_size_bytes", "store_size_bytes", "free_bytes", "memory_bytes", "out_of_space", "transport", "certificate_expires_s", "damaged_shards", "restoring", "split_restore", "certificate_warning", "certificate_critical", "store_used_bytes", "store_limit_bytes", "store_full", "store_full_reason", "compaction", "compiled", "snapshots", "handoff_eventual", "episodes")
     class UnreachablePeersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -247,6 +247,7 @@ class StatusResponse(_message.Message):
     COMPILED_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOTS_FIELD_NUMBER: _ClassVar[int]
     HANDOFF_EVENTUAL_FIELD_NUMBER: _ClassVar[int]
+    EPISODES_FIELD_NUMBER: _ClassVar[int]
     node: Member
     unreachable_peers: _containers.ScalarMap[str, str]
     broken_links: _containers.RepeatedScalarFieldContainer[str]
@@ -276,7 +277,8 @@ class StatusResponse(_message.Message):
     compiled: bool
     snapshots: _containers.RepeatedCompositeFieldContainer[SnapshotStatus]
     handoff_eventual: int
-    def __init__(self, node: _Optional[_Union[Member, _Mapping]] = ..., unreachable_peers: _Optional[_Mapping[str, str]] = ..., broken_links: _Optional[_Iterable[str]] = ..., gossiped_peers: _Optional[_Mapping[str, GossipedPeer]] = ..., etcd_ports: _Optional[_Mapping[str, EtcdPortStatus]] = ..., accepts_anonymous: bool = ..., version: _Optional[str] = ..., uptime_ms: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., log_size_bytes: _Optional[int] = ..., store_size_bytes: _Optional[int] = ..., free_bytes: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., out_of_space: bool = ..., transport: _Optional[str] = ..., certificate_expires_s: _Optional[int] = ..., damaged_shards: _Optional[_Iterable[int]] = ..., restoring: bool = ..., split_restore: _Optional[str] = ..., certificate_warning: _Optional[str] = ..., certificate_critical: bool = ..., store_used_bytes: _Optional[int] = ..., store_limit_bytes: _Optional[int] = ..., store_full: bool = ..., store_full_reason: _Optional[str] = ..., compaction: _Optional[_Union[CompactionStatus, _Mapping]] = ..., compiled: bool = ..., snapshots: _Optional[_Iterable[_Union[SnapshotStatus, _Mapping]]] = ..., handoff_eventual: _Optional[int] = ...) -> None: ...
+    episodes: _containers.RepeatedCompositeFieldContainer[_observability_pb2.Episode]
+    def __init__(self, node: _Optional[_Union[Member, _Mapping]] = ..., unreachable_peers: _Optional[_Mapping[str, str]] = ..., broken_links: _Optional[_Iterable[str]] = ..., gossiped_peers: _Optional[_Mapping[str, GossipedPeer]] = ..., etcd_ports: _Optional[_Mapping[str, EtcdPortStatus]] = ..., accepts_anonymous: bool = ..., version: _Optional[str] = ..., uptime_ms: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., log_size_bytes: _Optional[int] = ..., store_size_bytes: _Optional[int] = ..., free_bytes: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., out_of_space: bool = ..., transport: _Optional[str] = ..., certificate_expires_s: _Optional[int] = ..., damaged_shards: _Optional[_Iterable[int]] = ..., restoring: bool = ..., split_restore: _Optional[str] = ..., certificate_warning: _Optional[str] = ..., certificate_critical: bool = ..., store_used_bytes: _Optional[int] = ..., store_limit_bytes: _Optional[int] = ..., store_full: bool = ..., store_full_reason: _Optional[str] = ..., compaction: _Optional[_Union[CompactionStatus, _Mapping]] = ..., compiled: bool = ..., snapshots: _Optional[_Iterable[_Union[SnapshotStatus, _Mapping]]] = ..., handoff_eventual: _Optional[int] = ..., episodes: _Optional[_Iterable[_Union[_observability_pb2.Episode, _Mapping]]] = ...) -> None: ...
 
 class SnapshotStatus(_message.Message):
     __slots__ = ("shard", "follower", "sent_rows", "total_rows", "sent_bytes", "elapsed_ms", "remaining_ms", "installing", "waiting", "queued")

@@ -81,6 +81,11 @@ class ClusterStub(object):
                 request_serializer=kvapi_dot_v1_dot_observability__pb2.TracesRequest.SerializeToString,
                 response_deserializer=kvapi_dot_v1_dot_observability__pb2.TracesResponse.FromString,
                 )
+        self.History = channel.unary_unary(
+                '/kvapi.v1.Cluster/History',
+                request_serializer=kvapi_dot_v1_dot_observability__pb2.HistoryRequest.SerializeToString,
+                response_deserializer=kvapi_dot_v1_dot_observability__pb2.HistoryResponse.FromString,
+                )
         self.ChangeMembers = channel.unary_unary(
                 '/kvapi.v1.Cluster/ChangeMembers',
                 request_serializer=kvapi_dot_v1_dot_cluster__pb2.ChangeMembersRequest.SerializeToString,
@@ -204,7 +209,14 @@ class ClusterServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Traces(self, request, context):
-        """Returns this node's recent traces of sampled, slow, failed and superseded requests.
+        """Returns this node's traces of sampled, slow, failed and superseded requests.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def History(self, request, context):
+        """Returns this node's rates, latencies, resource use and causes of slowness during a past period.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -327,6 +339,11 @@ def add_ClusterServicer_to_server(servicer, server):
                     servicer.Traces,
                     request_deserializer=kvapi_dot_v1_dot_observability__pb2.TracesRequest.FromString,
                     response_serializer=kvapi_dot_v1_dot_observability__pb2.TracesResponse.SerializeToString,
+            ),
+            'History': grpc.unary_unary_rpc_method_handler(
+                    servicer.History,
+                    request_deserializer=kvapi_dot_v1_dot_observability__pb2.HistoryRequest.FromString,
+                    response_serializer=kvapi_dot_v1_dot_observability__pb2.HistoryResponse.SerializeToString,
             ),
             'ChangeMembers': grpc.unary_unary_rpc_method_handler(
                     servicer.ChangeMembers,
@@ -587,6 +604,23 @@ class Cluster(object):
         return grpc.experimental.unary_unary(request, target, '/kvapi.v1.Cluster/Traces',
             kvapi_dot_v1_dot_observability__pb2.TracesRequest.SerializeToString,
             kvapi_dot_v1_dot_observability__pb2.TracesResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def History(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/kvapi.v1.Cluster/History',
+            kvapi_dot_v1_dot_observability__pb2.HistoryRequest.SerializeToString,
+            kvapi_dot_v1_dot_observability__pb2.HistoryResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -64,7 +64,9 @@ class ClusterStub:
     Availability: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.AvailabilityRequest, _cluster_pb2.AvailabilityResponse]
     """Returns the data for an availability report: node failures, leader changes and request outcomes."""
     Traces: _grpc.UnaryUnaryMultiCallable[_observability_pb2.TracesRequest, _observability_pb2.TracesResponse]
-    """Returns this node's recent traces of sampled, slow, failed and superseded requests."""
+    """Returns this node's traces of sampled, slow, failed and superseded requests."""
+    History: _grpc.UnaryUnaryMultiCallable[_observability_pb2.HistoryRequest, _observability_pb2.HistoryResponse]
+    """Returns this node's rates, latencies, resource use and causes of slowness during a past period."""
     ChangeMembers: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ChangeMembersRequest, _cluster_pb2.ChangeMembersResponse]
     """Adds, replaces, drains or removes a node, or changes a cluster-wide setting. The call returns before any
     shard has moved. Use `Nodes` to follow the progress. An unsafe or impossible change fails with
@@ -125,7 +127,9 @@ class ClusterAsyncStub(ClusterStub):
     Availability: _aio.UnaryUnaryMultiCallable[_cluster_pb2.AvailabilityRequest, _cluster_pb2.AvailabilityResponse]  # type: ignore[assignment]
     """Returns the data for an availability report: node failures, leader changes and request outcomes."""
     Traces: _aio.UnaryUnaryMultiCallable[_observability_pb2.TracesRequest, _observability_pb2.TracesResponse]  # type: ignore[assignment]
-    """Returns this node's recent traces of sampled, slow, failed and superseded requests."""
+    """Returns this node's traces of sampled, slow, failed and superseded requests."""
+    History: _aio.UnaryUnaryMultiCallable[_observability_pb2.HistoryRequest, _observability_pb2.HistoryResponse]  # type: ignore[assignment]
+    """Returns this node's rates, latencies, resource use and causes of slowness during a past period."""
     ChangeMembers: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ChangeMembersRequest, _cluster_pb2.ChangeMembersResponse]  # type: ignore[assignment]
     """Adds, replaces, drains or removes a node, or changes a cluster-wide setting. The call returns before any
     shard has moved. Use `Nodes` to follow the progress. An unsafe or impossible change fails with
@@ -261,7 +265,15 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         request: _observability_pb2.TracesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_observability_pb2.TracesResponse, _abc.Awaitable[_observability_pb2.TracesResponse]]:
-        """Returns this node's recent traces of sampled, slow, failed and superseded requests."""
+        """Returns this node's traces of sampled, slow, failed and superseded requests."""
+
+    @_abc_1.abstractmethod
+    def History(
+        self,
+        request: _observability_pb2.HistoryRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_observability_pb2.HistoryResponse, _abc.Awaitable[_observability_pb2.HistoryResponse]]:
+        """Returns this node's rates, latencies, resource use and causes of slowness during a past period."""
 
     @_abc_1.abstractmethod
     def ChangeMembers(

@@ -15,7 +15,7 @@ _sym_db = _symbol_database.Default()
 from kvapi.v1 import kv_pb2 as kvapi_dot_v1_dot_kv__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ckvapi/v1/observability.proto\x12\x08kvapi.v1\x1a\x11kvapi/v1/kv.proto\"\x0e\n\x0cStatsRequest\".\n\rStatsResponse\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0f\n\x07metrics\x18\x02 \x01(\t\"k\n\tHistogram\x12\r\n\x05\x63ount\x18\x01 \x01(\x04\x12\x0e\n\x06sum_us\x18\x02 \x01(\x04\x12\x0e\n\x06min_us\x18\x03 \x01(\x04\x12\x0e\n\x06max_us\x18\x04 \x01(\x04\x12\x0f\n\x07\x62uckets\x18\x05 \x03(\r\x12\x0e\n\x06\x63ounts\x18\x06 \x03(\x04\"\x85\x01\n\rLatencySeries\x12\x11\n\toperation\x18\x01 \x01(\t\x12*\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x15.kvapi.v1.Consistency\x12\r\n\x05stage\x18\x03 \x01(\t\x12&\n\thistogram\x18\x04 \x01(\x0b\x32\x13.kvapi.v1.Histogram\"\x10\n\x0eLatencyRequest\"~\n\x0fLatencyResponse\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\x04\x12\r\n\x05\x61t_ms\x18\x03 \x01(\x04\x12\x10\n\x08since_ms\x18\x04 \x01(\x04\x12\'\n\x06series\x18\x05 \x03(\x0b\x32\x17.kvapi.v1.LatencySeries\"m\n\x0cOutcomeCount\x12\x11\n\toperation\x18\x01 \x01(\t\x12*\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x15.kvapi.v1.Consistency\x12\x0f\n\x07outcome\x18\x03 \x01(\t\x12\r\n\x05\x63ount\x18\x04 \x01(\x04\"G\n\x12ShardWithoutLeader\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x10\n\x08since_ms\x18\x02 \x01(\x04\x12\x10\n\x08previous\x18\x03 \x01(\t\"0\n\rTracesRequest\x12\x10\n\x08trace_id\x18\x01 \x01(\t\x12\r\n\x05limit\x18\x02 \x01(\r\"-\n\x0eTracesResponse\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\r\n\x05lines\x18\x02 \x03(\t\"\x11\n\x0f\x41\x63tivityRequest\"o\n\x0e\x41\x63tivityCounts\x12\r\n\x05reads\x18\x01 \x01(\x04\x12\x0e\n\x06writes\x18\x02 \x01(\x04\x12\x12\n\nlock_waits\x18\x03 \x01(\x04\x12\x11\n\tconflicts\x18\x04 \x01(\x04\x12\x17\n\x0f\x66\x61iled_compares\x18\x05 \x01(\x04\"W\n\x0bKeyActivity\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\tis_prefix\x18\x02 \x01(\x08\x12(\n\x06\x63ounts\x18\x03 \x01(\x0b\x32\x18.kvapi.v1.ActivityCounts\"F\n\x0cUserActivity\x12\x0c\n\x04name\x18\x01 \x01(\t\x12(\n\x06\x63ounts\x18\x02 \x01(\x0b\x32\x18.kvapi.v1.ActivityCounts\"\xc7\x01\n\x10\x41\x63tivityResponse\x12\x11\n\twindow_ms\x18\x01 \x01(\x04\x12\'\n\x05total\x18\x02 \x01(\x0b\x32\x18.kvapi.v1.ActivityCounts\x12#\n\x04keys\x18\x03 \x03(\x0b\x32\x15.kvapi.v1.KeyActivity\x12%\n\x05users\x18\x04 \x03(\x0b\x32\x16.kvapi.v1.UserActivity\x12\x14\n\x0chas_all_keys\x18\x05 \x01(\x08\x12\x15\n\rhas_all_users\x18\x06 \x01(\x08\x42,\n\x0fkvnode.kvapi.v1P\x01Z\x17kvnode/kvapi/v1;kvapiv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ckvapi/v1/observability.proto\x12\x08kvapi.v1\x1a\x11kvapi/v1/kv.proto\"\x0e\n\x0cStatsRequest\".\n\rStatsResponse\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0f\n\x07metrics\x18\x02 \x01(\t\"k\n\tHistogram\x12\r\n\x05\x63ount\x18\x01 \x01(\x04\x12\x0e\n\x06sum_us\x18\x02 \x01(\x04\x12\x0e\n\x06min_us\x18\x03 \x01(\x04\x12\x0e\n\x06max_us\x18\x04 \x01(\x04\x12\x0f\n\x07\x62uckets\x18\x05 \x03(\r\x12\x0e\n\x06\x63ounts\x18\x06 \x03(\x04\"\x85\x01\n\rLatencySeries\x12\x11\n\toperation\x18\x01 \x01(\t\x12*\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x15.kvapi.v1.Consistency\x12\r\n\x05stage\x18\x03 \x01(\t\x12&\n\thistogram\x18\x04 \x01(\x0b\x32\x13.kvapi.v1.Histogram\"\x10\n\x0eLatencyRequest\"~\n\x0fLatencyResponse\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\x04\x12\r\n\x05\x61t_ms\x18\x03 \x01(\x04\x12\x10\n\x08since_ms\x18\x04 \x01(\x04\x12\'\n\x06series\x18\x05 \x03(\x0b\x32\x17.kvapi.v1.LatencySeries\"m\n\x0cOutcomeCount\x12\x11\n\toperation\x18\x01 \x01(\t\x12*\n\x0b\x63onsistency\x18\x02 \x01(\x0e\x32\x15.kvapi.v1.Consistency\x12\x0f\n\x07outcome\x18\x03 \x01(\t\x12\r\n\x05\x63ount\x18\x04 \x01(\x04\"G\n\x12ShardWithoutLeader\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x10\n\x08since_ms\x18\x02 \x01(\x04\x12\x10\n\x08previous\x18\x03 \x01(\t\"\x90\x01\n\rTracesRequest\x12\x10\n\x08trace_id\x18\x01 \x01(\t\x12\r\n\x05limit\x18\x02 \x01(\r\x12\x0f\n\x07\x66rom_ms\x18\x03 \x01(\x04\x12\r\n\x05to_ms\x18\x04 \x01(\x04\x12\x15\n\rhistory_limit\x18\x05 \x01(\r\x12\x14\n\x0chistory_only\x18\x06 \x01(\x08\x12\x11\n\tknown_ids\x18\x07 \x03(\t\"[\n\x0eTracesResponse\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\r\n\x05lines\x18\x02 \x03(\t\x12\x13\n\x0bhistory_ids\x18\x03 \x03(\t\x12\x17\n\x0fhistory_problem\x18\x04 \x01(\t\"\x88\x01\n\x07\x45pisode\x12%\n\x05\x63\x61use\x18\x01 \x01(\x0e\x32\x16.kvapi.v1.EpisodeCause\x12\x0f\n\x07\x66rom_ms\x18\x02 \x01(\x04\x12\r\n\x05to_ms\x18\x03 \x01(\x04\x12\x13\n\x0b\x64\x65scription\x18\x04 \x01(\t\x12\x0f\n\x07subject\x18\x05 \x01(\t\x12\x10\n\x08severity\x18\x06 \x01(\x02\"\x89\x04\n\x0fHistoryInterval\x12\x0f\n\x07\x66rom_ms\x18\x01 \x01(\x04\x12\r\n\x05to_ms\x18\x02 \x01(\x04\x12\x13\n\x0bobserved_ms\x18\x03 \x01(\x04\x12(\n\x08outcomes\x18\x04 \x03(\x0b\x32\x16.kvapi.v1.OutcomeCount\x12%\n\x08requests\x18\x05 \x01(\x0b\x32\x13.kvapi.v1.Histogram\x12\'\n\x06series\x18\x06 \x03(\x0b\x32\x17.kvapi.v1.LatencySeries\x12#\n\x06\x66syncs\x18\x07 \x01(\x0b\x32\x13.kvapi.v1.Histogram\x12%\n\x08loop_lag\x18\x08 \x01(\x0b\x32\x13.kvapi.v1.Histogram\x12>\n\x0bround_trips\x18\t \x03(\x0b\x32).kvapi.v1.HistoryInterval.RoundTripsEntry\x12\x0e\n\x06\x63pu_us\x18\n \x01(\x04\x12\x14\n\x0cthrottled_us\x18\x0b \x01(\x04\x12\x12\n\nfree_bytes\x18\x0c \x01(\x04\x12\x14\n\x0cmemory_bytes\x18\r \x01(\x04\x12#\n\x08\x65pisodes\x18\x0e \x03(\x0b\x32\x11.kvapi.v1.Episode\x1a\x46\n\x0fRoundTripsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\"\n\x05value\x18\x02 \x01(\x0b\x32\x13.kvapi.v1.Histogram:\x02\x38\x01\"\\\n\x0eHistoryRequest\x12\x0f\n\x07\x66rom_ms\x18\x01 \x01(\x04\x12\r\n\x05to_ms\x18\x02 \x01(\x04\x12\x15\n\rintervals_max\x18\x03 \x01(\r\x12\x13\n\x0bwith_series\x18\x04 \x01(\x08\"~\n\x0fHistoryResponse\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\r\n\x05\x61t_ms\x18\x02 \x01(\x04\x12\x0f\n\x07step_ms\x18\x03 \x01(\x04\x12,\n\tintervals\x18\x04 \x03(\x0b\x32\x19.kvapi.v1.HistoryInterval\x12\x0f\n\x07problem\x18\x05 \x01(\t\"\x11\n\x0f\x41\x63tivityRequest\"o\n\x0e\x41\x63tivityCounts\x12\r\n\x05reads\x18\x01 \x01(\x04\x12\x0e\n\x06writes\x18\x02 \x01(\x04\x12\x12\n\nlock_waits\x18\x03 \x01(\x04\x12\x11\n\tconflicts\x18\x04 \x01(\x04\x12\x17\n\x0f\x66\x61iled_compares\x18\x05 \x01(\x04\"W\n\x0bKeyActivity\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\tis_prefix\x18\x02 \x01(\x08\x12(\n\x06\x63ounts\x18\x03 \x01(\x0b\x32\x18.kvapi.v1.ActivityCounts\"F\n\x0cUserActivity\x12\x0c\n\x04name\x18\x01 \x01(\t\x12(\n\x06\x63ounts\x18\x02 \x01(\x0b\x32\x18.kvapi.v1.ActivityCounts\"\xc7\x01\n\x10\x41\x63tivityResponse\x12\x11\n\twindow_ms\x18\x01 \x01(\x04\x12\'\n\x05total\x18\x02 \x01(\x0b\x32\x18.kvapi.v1.ActivityCounts\x12#\n\x04keys\x18\x03 \x03(\x0b\x32\x15.kvapi.v1.KeyActivity\x12%\n\x05users\x18\x04 \x03(\x0b\x32\x16.kvapi.v1.UserActivity\x12\x14\n\x0chas_all_keys\x18\x05 \x01(\x08\x12\x15\n\rhas_all_users\x18\x06 \x01(\x08*\xff\x02\n\x0c\x45pisodeCause\x12\x1d\n\x19\x45PISODE_CAUSE_UNSPECIFIED\x10\x00\x12\x16\n\x12\x45PISODE_CAUSE_DISK\x10\x01\x12\x1c\n\x18\x45PISODE_CAUSE_EVENT_LOOP\x10\x02\x12\x1b\n\x17\x45PISODE_CAUSE_CPU_QUOTA\x10\x03\x12\x19\n\x15\x45PISODE_CAUSE_NETWORK\x10\x04\x12\x1b\n\x17\x45PISODE_CAUSE_UNAPPLIED\x10\x05\x12\x16\n\x12\x45PISODE_CAUSE_LOAD\x10\x06\x12\x1c\n\x18\x45PISODE_CAUSE_CONTENTION\x10\x07\x12\x1a\n\x16\x45PISODE_CAUSE_DEGRADED\x10\x08\x12\x17\n\x13\x45PISODE_CAUSE_SPACE\x10\t\x12!\n\x1d\x45PISODE_CAUSE_LOST_HEARTBEATS\x10\n\x12\x1b\n\x17\x45PISODE_CAUSE_NO_LEADER\x10\x0b\x12\x1a\n\x16\x45PISODE_CAUSE_FAILURES\x10\x0c\x42,\n\x0fkvnode.kvapi.v1P\x01Z\x17kvnode/kvapi/v1;kvapiv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -23,6 +23,10 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvapi.v1.observability_pb2'
 if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['DESCRIPTOR']._options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\017kvnode.kvapi.v1P\001Z\027kvnode/kvapi/v1;kvapiv1'
+  _globals['_HISTORYINTERVAL_ROUNDTRIPSENTRY']._options = None
+  _globals['_HISTORYINTERVAL_ROUNDTRIPSENTRY']._serialized_options = b'8\001'
+  _globals['_EPISODECAUSE']._serialized_start=2321
+  _globals['_EPISODECAUSE']._serialized_end=2704
   _globals['_STATSREQUEST']._serialized_start=61
   _globals['_STATSREQUEST']._serialized_end=75
   _globals['_STATSRESPONSE']._serialized_start=77
@@ -39,18 +43,28 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['_OUTCOMECOUNT']._serialized_end=625
   _globals['_SHARDWITHOUTLEADER']._serialized_start=627
   _globals['_SHARDWITHOUTLEADER']._serialized_end=698
-  _globals['_TRACESREQUEST']._serialized_start=700
-  _globals['_TRACESREQUEST']._serialized_end=748
-  _globals['_TRACESRESPONSE']._serialized_start=750
-  _globals['_TRACESRESPONSE']._serialized_end=795
-  _globals['_ACTIVITYREQUEST']._serialized_start=797
-  _globals['_ACTIVITYREQUEST']._serialized_end=814
-  _globals['_ACTIVITYCOUNTS']._serialized_start=816
-  _globals['_ACTIVITYCOUNTS']._serialized_end=927
-  _globals['_KEYACTIVITY']._serialized_start=929
-  _globals['_KEYACTIVITY']._serialized_end=1016
-  _globals['_USERACTIVITY']._serialized_start=1018
-  _globals['_USERACTIVITY']._serialized_end=1088
-  _globals['_ACTIVITYRESPONSE']._serialized_start=1091
-  _globals['_ACTIVITYRESPONSE']._serialized_end=1290
+  _globals['_TRACESREQUEST']._serialized_start=701
+  _globals['_TRACESREQUEST']._serialized_end=845
+  _globals['_TRACESRESPONSE']._serialized_start=847
+  _globals['_TRACESRESPONSE']._serialized_end=938
+  _globals['_EPISODE']._serialized_start=941
+  _globals['_EPISODE']._serialized_end=1077
+  _globals['_HISTORYINTERVAL']._serialized_start=1080
+  _globals['_HISTORYINTERVAL']._serialized_end=1601
+  _globals['_HISTORYINTERVAL_ROUNDTRIPSENTRY']._serialized_start=1531
+  _globals['_HISTORYINTERVAL_ROUNDTRIPSENTRY']._serialized_end=1601
+  _globals['_HISTORYREQUEST']._serialized_start=1603
+  _globals['_HISTORYREQUEST']._serialized_end=1695
+  _globals['_HISTORYRESPONSE']._serialized_start=1697
+  _globals['_HISTORYRESPONSE']._serialized_end=1823
+  _globals['_ACTIVITYREQUEST']._serialized_start=1825
+  _globals['_ACTIVITYREQUEST']._serialized_end=1842
+  _globals['_ACTIVITYCOUNTS']._serialized_start=1844
+  _globals['_ACTIVITYCOUNTS']._serialized_end=1955
+  _globals['_KEYACTIVITY']._serialized_start=1957
+  _globals['_KEYACTIVITY']._serialized_end=2044
+  _globals['_USERACTIVITY']._serialized_start=2046
+  _globals['_USERACTIVITY']._serialized_end=2116
+  _globals['_ACTIVITYRESPONSE']._serialized_start=2119
+  _globals['_ACTIVITYRESPONSE']._serialized_end=2318
 # @@protoc_insertion_point(module_scope)

@@ -1,10 +1,40 @@
 from kvapi.v1 import kv_pb2 as _kv_pb2
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class EpisodeCause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    EPISODE_CAUSE_UNSPECIFIED: _ClassVar[EpisodeCause]
+    EPISODE_CAUSE_DISK: _ClassVar[EpisodeCause]
+    EPISODE_CAUSE_EVENT_LOOP: _ClassVar[EpisodeCause]
+    EPISODE_CAUSE_CPU_QUOTA: _ClassVar[EpisodeCause]
+    EPISODE_CAUSE_NETWORK: _ClassVar[EpisodeCause]
+    EPISODE_CAUSE_UNAPPLIED: _ClassVar[EpisodeCause]
+    EPISODE_CAUSE_LOAD: _ClassVar[EpisodeCause]
+    EPISODE_CAUSE_CONTENTION: _ClassVar[EpisodeCause]
+    EPISODE_CAUSE_DEGRADED: _ClassVar[EpisodeCause]
+    EPISODE_CAUSE_SPACE: _ClassVar[EpisodeCause]
+    EPISODE_CAUSE_LOST_HEARTBEATS: _ClassVar[EpisodeCause]
+    EPISODE_CAUSE_NO_LEADER: _ClassVar[EpisodeCause]
+    EPISODE_CAUSE_FAILURES: _ClassVar[EpisodeCause]
+EPISODE_CAUSE_UNSPECIFIED: EpisodeCause
+EPISODE_CAUSE_DISK: EpisodeCause
+EPISODE_CAUSE_EVENT_LOOP: EpisodeCause
+EPISODE_CAUSE_CPU_QUOTA: EpisodeCause
+EPISODE_CAUSE_NETWORK: EpisodeCause
+EPISODE_CAUSE_UNAPPLIED: EpisodeCause
+EPISODE_CAUSE_LOAD: EpisodeCause
+EPISODE_CAUSE_CONTENTION: EpisodeCause
+EPISODE_CAUSE_DEGRADED: EpisodeCause
+EPISODE_CAUSE_SPACE: EpisodeCause
+EPISODE_CAUSE_LOST_HEARTBEATS: EpisodeCause
+EPISODE_CAUSE_NO_LEADER: EpisodeCause
+EPISODE_CAUSE_FAILURES: EpisodeCause
 
 class StatsRequest(_message.Message):
     __slots__ = ()
@@ -87,20 +117,115 @@ class ShardWithoutLeader(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., since_ms: _Optional[int] = ..., previous: _Optional[str] = ...) -> None: ...
 
 class TracesRequest(_message.Message):
-    __slots__ = ("trace_id", "limit")
+    __slots__ = ("trace_id", "limit", "from_ms", "to_ms", "history_limit", "history_only", "known_ids")
     TRACE_ID_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
+    FROM_MS_FIELD_NUMBER: _ClassVar[int]
+    TO_MS_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_LIMIT_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_ONLY_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_IDS_FIELD_NUMBER: _ClassVar[int]
     trace_id: str
     limit: int
-    def __init__(self, trace_id: _Optional[str] = ..., limit: _Optional[int] = ...) -> None: ...
+    from_ms: int
+    to_ms: int
+    history_limit: int
+    history_only: bool
+    known_ids: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, trace_id: _Optional[str] = ..., limit: _Optional[int] = ..., from_ms: _Optional[int] = ..., to_ms: _Optional[int] = ..., history_limit: _Optional[int] = ..., history_only: bool = ..., known_ids: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class TracesResponse(_message.Message):
-    __slots__ = ("node", "lines")
+    __slots__ = ("node", "lines", "history_ids", "history_problem")
     NODE_FIELD_NUMBER: _ClassVar[int]
     LINES_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_IDS_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_PROBLEM_FIELD_NUMBER: _ClassVar[int]
     node: str
     lines: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, node: _Optional[str] = ..., lines: _Optional[_Iterable[str]] = ...) -> None: ...
+    history_ids: _containers.RepeatedScalarFieldContainer[str]
+    history_problem: str
+    def __init__(self, node: _Optional[str] = ..., lines: _Optional[_Iterable[str]] = ..., history_ids: _Optional[_Iterable[str]] = ..., history_problem: _Optional[str] = ...) -> None: ...
+
+class Episode(_message.Message):
+    __slots__ = ("cause", "from_ms", "to_ms", "description", "subject", "severity")
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
+    FROM_MS_FIELD_NUMBER: _ClassVar[int]
+    TO_MS_FIELD_NUMBER: _ClassVar[int]
+    DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    SUBJECT_FIELD_NUMBER: _ClassVar[int]
+    SEVERITY_FIELD_NUMBER: _ClassVar[int]
+    cause: EpisodeCause
+    from_ms: int
+    to_ms: int
+    description: str
+    subject: str
+    severity: float
+    def __init__(self, cause: _Optional[_Union[EpisodeCause, str]] = ..., from_ms: _Optional[int] = ..., to_ms: _Optional[int] = ..., description: _Optional[str] = ..., subject: _Optional[str] = ..., severity: _Optional[float] = ...) -> None: ...
+
+class HistoryInterval(_message.Message):
+    __slots__ = ("from_ms", "to_ms", "observed_ms", "outcomes", "requests", "series", "fsyncs", "loop_lag", "round_trips", "cpu_us", "throttled_us", "free_bytes", "memory_bytes", "episodes")
+    class RoundTripsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: Histogram
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[_Union[Histogram, _Mapping]] = ...) -> None: ...
+    FROM_MS_FIELD_NUMBER: _ClassVar[int]
+    TO_MS_FIELD_NUMBER: _ClassVar[int]
+    OBSERVED_MS_FIELD_NUMBER: _ClassVar[int]
+    OUTCOMES_FIELD_NUMBER: _ClassVar[int]
+    REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    SERIES_FIELD_NUMBER: _ClassVar[int]
+    FSYNCS_FIELD_NUMBER: _ClassVar[int]
+    LOOP_LAG_FIELD_NUMBER: _ClassVar[int]
+    ROUND_TRIPS_FIELD_NUMBER: _ClassVar[int]
+    CPU_US_FIELD_NUMBER: _ClassVar[int]
+    THROTTLED_US_FIELD_NUMBER: _ClassVar[int]
+    FREE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    EPISODES_FIELD_NUMBER: _ClassVar[int]
+    from_ms: int
+    to_ms: int
+    observed_ms: int
+    outcomes: _containers.RepeatedCompositeFieldContainer[OutcomeCount]
+    requests: Histogram
+    series: _containers.RepeatedCompositeFieldContainer[LatencySeries]
+    fsyncs: Histogram
+    loop_lag: Histogram
+    round_trips: _containers.MessageMap[str, Histogram]
+    cpu_us: int
+    throttled_us: int
+    free_bytes: int
+    memory_bytes: int
+    episodes: _containers.RepeatedCompositeFieldContainer[Episode]
+    def __init__(self, from_ms: _Optional[int] = ..., to_ms: _Optional[int] = ..., observed_ms: _Optional[int] = ..., outcomes: _Optional[_Iterable[_Union[OutcomeCount, _Mapping]]] = ..., requests: _Optional[_Union[Histogram, _Mapping]] = ..., series: _Optional[_Iterable[_Union[LatencySeries, _Mapping]]] = ..., fsyncs: _Optional[_Union[Histogram, _Mapping]] = ..., loop_lag: _Optional[_Union[Histogram, _Mapping]] = ..., round_trips: _Optional[_Mapping[str, Histogram]] = ..., cpu_us: _Optional[int] = ..., throttled_us: _Optional[int] = ..., free_bytes: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., episodes: _Optional[_Iterable[_Union[Episode, _Mapping]]] = ...) -> None: ...
+
+class HistoryRequest(_message.Message):
+    __slots__ = ("from_ms", "to_ms", "intervals_max", "with_series")
+    FROM_MS_FIELD_NUMBER: _ClassVar[int]
+    TO_MS_FIELD_NUMBER: _ClassVar[int]
+    INTERVALS_MAX_FIELD_NUMBER: _ClassVar[int]
+    WITH_SERIES_FIELD_NUMBER: _ClassVar[int]
+    from_ms: int
+    to_ms: int
+    intervals_max: int
+    with_series: bool
+    def __init__(self, from_ms: _Optional[int] = ..., to_ms: _Optional[int] = ..., intervals_max: _Optional[int] = ..., with_series: bool = ...) -> None: ...
+
+class HistoryResponse(_message.Message):
+    __slots__ = ("node", "at_ms", "step_ms", "intervals", "problem")
+    NODE_FIELD_NUMBER: _ClassVar[int]
+    AT_MS_FIELD_NUMBER: _ClassVar[int]
+    STEP_MS_FIELD_NUMBER: _ClassVar[int]
+    INTERVALS_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    node: str
+    at_ms: int
+    step_ms: int
+    intervals: _containers.RepeatedCompositeFieldContainer[HistoryInterval]
+    problem: str
+    def __init__(self, node: _Optional[str] = ..., at_ms: _Optional[int] = ..., step_ms: _Optional[int] = ..., intervals: _Optional[_Iterable[_Union[HistoryInterval, _Mapping]]] = ..., problem: _Optional[str] = ...) -> None: ...
 
 class ActivityRequest(_message.Message):
     __slots__ = ()

@@ -181,7 +181,7 @@ class Connection:
             raise QueueTimeout(NOT_SENT, key=call.key, node=self.address)
         span = None if call.span is None else call.span.start_call(started, self._server, {})
         method = getattr(self._stubs[call.method.service], call.method.name)
-        metadata = _tracing.metadata_of(span)
+        metadata = _tracing.with_wait(_tracing.metadata_of(span), call.queued_s)
         if not may_block:
             metadata = NONBLOCKING + (metadata or ())
         try:
@@ -288,7 +288,8 @@ class Connection:
         def on_done(response: Any, error: Exception | None) -> None:
             self._on_done(batch, response, error, spans)
 
-        metadata = spans.metadata if spans is not None else None
+        # The first operation has waited longest in its lane.
+        metadata = _tracing.with_wait(spans.metadata if spans is not None else None, calls[0].queued_s)
         if not batch[0].may_block:
             metadata = NONBLOCKING + (metadata or ())
         self._background.call(method, request, timeout, metadata, on_done)

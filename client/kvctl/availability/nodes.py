@@ -26,6 +26,8 @@ from kvctl.availability.voting import NO_VERDICT, ObserverVotes, Verdict
 
 MARGIN_MS = 1000
 """Twice the clock skew that nodes tolerate (`clock.skew_ms_max`)."""
+FLICKER_MS = 250
+"""A real failure lasts longer, because it counts from the node's last message."""
 
 
 class StateInterval(NamedTuple):
@@ -172,6 +174,7 @@ def _history(
     name: str, voted: list[StateInterval], observers: Sequence[Observer], end_ms: int
 ) -> NodeHistory:
     own = next((observer for observer in observers if observer.name == name), None)
+    voted = _without_flickers(voted)
     periods = voted if own is None else _overlay(voted, _own_periods(own, voted, end_ms))
     last = periods[-1].state if periods else ReportedState.NONE
     since_first_up = list(dropwhile(lambda period: not period.state.up, periods))
@@ -180,6 +183,21 @@ def _history(
         return NodeHistory(name, tuple(known), last, tuple(run.from_ms for run in own.runs))
     starts = _starts_seen(name, observers)
     return NodeHistory(name, tuple(known), last, tuple(starts), tuple(_unexplained_starts(starts, known)))
+
+
+def _without_flickers(voted: list[StateInterval]) -> list[StateInterval]:
+    """Drop a failure that lasts only until the votes against a partitioned observer have come in."""
+    result = list(voted)
+    for number in range(1, len(voted) - 1):
+        before, here, after = voted[number - 1 : number + 2]
+        if (
+            here.state is ReportedState.FAILED
+            and here.interval.ms < FLICKER_MS
+            and before.state.up
+            and after.state.up
+        ):
+            result[number] = before._replace(interval=here.interval)
+    return _merge_adjacent(result)
 
 
 def _own_periods(own: Observer, voted: Sequence[StateInterval], end_ms: int) -> list[StateInterval]:

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from kvapi.v1 import cluster_pb2, kv_pb2
+from kvapi.v1 import cluster_pb2, kv_pb2, observability_pb2
 from kvctl.availability.model import Availability, SuccessRate
 from kvctl.cli.format import enum_name, time_text
 from kvctl.traces.format import join_names
@@ -80,8 +80,10 @@ def lost_counts_text(found: Availability) -> str:
     return f"{join_names(lost)} restarted {when}, so earlier request counts are missing."
 
 
-def node_success_rates(answers: Iterable[cluster_pb2.AvailabilityResponse]) -> tuple[SuccessRate, ...]:
-    """Return the success rates that the nodes counted since they started.
+def node_success_rates(
+    answers: Iterable[cluster_pb2.AvailabilityResponse | observability_pb2.HistoryInterval],
+) -> tuple[SuccessRate, ...]:
+    """Return the success rates that the nodes counted since they started, or in intervals of their histories.
 
     Calls to other services, such as "cluster.Status", are excluded. So are internal requests, such as
     "txn/prepare", because their transaction has its own outcome.

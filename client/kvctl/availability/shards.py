@@ -18,6 +18,8 @@ from kvctl.availability.observers import ReportedState
 from kvctl.cli.format import enum_name
 
 UNKNOWN = "UNSPECIFIED"
+HANDOVER_MS_MAX = 1_000
+"""Requests wait during a transfer of the leadership and do not fail, so only a longer one is an outage."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +100,7 @@ def _history(
         return ShardHistory(shard, (), (), (), ())
     led: list[tuple[str, Interval]] = []
     no_majority = _no_majority(replicas, nodes)
-    ends = [following.at_ms - following.leaderless_ms for following in elections[1:]]
+    ends = [following.at_ms - _unavailable_ms(following) for following in elections[1:]]
     ends.append(end_ms if leaderless_since is None else leaderless_since)
     for election, until in zip(elections, ends, strict=True):
         until = _end_of_process(nodes.get(election.leader), election.at_ms, until)
@@ -109,6 +111,11 @@ def _history(
     gaps = subtract(observed, union(interval for _, interval in led))
     outages = tuple(_outage(gap, elections, replicas, nodes) for gap in gaps)
     return ShardHistory(shard, observed, tuple(led), tuple(elections), outages)
+
+
+def _unavailable_ms(election: Election) -> int:
+    is_handover = election.cause == "TRANSFER" and election.leaderless_ms <= HANDOVER_MS_MAX
+    return 0 if is_handover else election.leaderless_ms
 
 
 def _end_of_process(leader: NodeHistory | None, from_ms: int, to_ms: int) -> int:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 import sys
-import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
@@ -23,7 +22,7 @@ from kvctl.cli.options import CLUSTER, Context, app, command
 from kvctl.cli.output import Notice, Part, Renderable, Result, note
 from kvctl.cli.stdio import styled
 from kvctl.cli.table import Table
-from kvctl.cli.time_args import parse_time_ms
+from kvctl.cli.time_args import Period
 
 if TYPE_CHECKING:
     from kvctl.availability.model import Availability, Figures, Outage, ShardAvailability, SuccessRate
@@ -52,7 +51,9 @@ FromOption = Annotated[
         help="Start of the period: an age (15m, 2h, 7d) or an ISO 8601 time. Default: the first record.",
     ),
 ]
-ToOption = Annotated[str, typer.Option("--to", metavar="TIME", help="End of the period. Default: now.")]
+ToOption = Annotated[
+    str, typer.Option("--until", "--to", metavar="TIME", help="End of the period. Default: now.")
+]
 TracesOption = Annotated[
     list[Path] | None,
     typer.Option(
@@ -91,12 +92,8 @@ def show(
 
 
 def _window(from_: str, to: str) -> tuple[int | None, int | None]:
-    now_s = time.time()
-    begin = parse_time_ms("--since", from_, now_s) if from_ else None
-    end = parse_time_ms("--to", to, now_s) if to else None
-    if begin is not None and (end if end is not None else int(now_s * 1000)) <= begin:
-        raise usage("the period ends before it starts", "for example, use --from 2h --to 1h")
-    return begin, end
+    bounds = Period(from_, to).bounds()
+    return bounds.from_ms if from_ else None, bounds.to_ms or None
 
 
 def _clients(paths: Iterable[Path], window: tuple[int | None, int | None]) -> tuple[SuccessRate, ...]:

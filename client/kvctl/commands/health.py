@@ -27,7 +27,7 @@ def health(
         ),
     ] = 0.0,
 ) -> Result:
-    """Check that all nodes are ACTIVE and none is degraded, all shards have a leader, and no replica lags.
+    """Check that all nodes are ACTIVE and none is slow, all shards have a leader, and no replica lags.
 
     Exits with code 4 if the cluster is unhealthy. A healthy cluster with at least three replicas per shard
     can lose one node without an outage, so run this before each step of a rolling restart.

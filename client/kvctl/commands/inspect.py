@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvcommon.member_names import member_named
+from kvcommon.member_names import is_named, member_named
 from kvctl.cli.completion import ShardOption, complete_node, complete_shard, node_argument
 from kvctl.cli.errors import CliError, check_name
 from kvctl.cli.format import duration_text, enum_name, hlc_time, message_json, numbers_text, time_text
@@ -18,6 +18,8 @@ from kvctl.cli.format_status import member_state_text
 from kvctl.cli.options import CLUSTER, Context, LimitOption, app, command
 from kvctl.cli.output import Notice, Part, Result, note
 from kvctl.cli.table import Table
+from kvctl.cli.time_args import Bounds
+from kvctl.trace_sources import SinceOption, UntilOption, bounds_of
 
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2
@@ -158,6 +160,10 @@ def superseded(context: Context, shard: ShardOption = None, limit: LimitOption =
     return Result({"total": found.total, "writes": data, "missing_shards": found.missing_shards}, parts)
 
 
+EVENTS_MAX = 100_000
+"""More events than any node keeps."""
+
+
 @command(app, "events", panel=CLUSTER)
 def events(
     context: Context,
@@ -168,20 +174,31 @@ def events(
         ),
     ] = "",
     limit: LimitOption = 100,
+    since: SinceOption = "",
+    until: UntilOption = "",
 ) -> Result:
-    """Show the node state changes that the failure detectors have recorded, newest first."""
+    """Show the changes of node states, and the periods in which nodes were slow, newest first."""
     from kvapi.v1 import cluster_pb2, message_pb2
+    from kvctl.history import read_history
 
-    request = cluster_pb2.EventsRequest(node=node, limit=limit)
+    bounds = bounds_of(since, until) or Bounds()
+    request = cluster_pb2.EventsRequest(node=node, limit=EVENTS_MAX if until else limit)
     with context.admin() as admin:
         responses = admin.every(lambda stub, timeout_s: stub.Events.future(request, timeout=timeout_s))
+        admin.restart_timeout()
+        history = read_history(admin, bounds, intervals_max=1)
     check_name("node", node, [member.name for member in responses])
     seen = []
     for member, response in responses.items():
         if isinstance(response, CliError):
             note(f"the events recorded by {member.name} are missing: {response.message}")
         else:
-            seen += [(event, member.name) for event in response.events]
+            seen += [
+                (event, member.name) for event in response.events if bounds.overlaps(event.at_ms, event.at_ms)
+            ]
+    for text in history.notes():
+        note(text)
+    episodes = [each for each in history.episodes if not node or is_named(each.node, node)][:limit]
     seen = sorted(seen, key=lambda row: -row[0].at_ms)[:limit]
     data = [
         {"observer": observer, "time": time_text(event.at_ms), **message_json(event)}
@@ -203,4 +220,17 @@ def events(
     headers = ["time", "node", "from", "to", "seen by", "incarnation", "reason"]
     table = Table(headers, rows, right="incarnation", wide="from incarnation")
     names = {name for event, observer in seen for name in (event.node, observer)}
-    return Result({"events": data}, [table], members=sorted(names))
+    parts: list[Part] = [table]
+    if episodes:
+        causes = [
+            [
+                time_text(each.episode.from_ms),
+                duration_text((each.episode.to_ms - each.episode.from_ms) / 1000),
+                each.text,
+            ]
+            for each in episodes
+        ]
+        parts += ["", Table(["time", "for", "what was slow or failed"], causes, right="for")]
+    return Result(
+        {"events": data, "episodes": [each.to_json() for each in episodes]}, parts, members=sorted(names)
+    )

@@ -15,15 +15,17 @@ import typer
 from kvctl.cli.errors import CliError, ExitCode, check_name, usage
 from kvctl.cli.format import duration_text, time_text
 from kvctl.cli.options import CLUSTER, Context, Results, app, command
-from kvctl.cli.output import Notice, Part, Result
+from kvctl.cli.output import Notice, Part, Result, note
 from kvctl.cli.refresh import INTERVAL_S, EveryOption
 from kvctl.cli.table import Table
-from kvctl.trace_sources import FilesArgument, SampledBy, open_store
+from kvctl.cli.time_args import Bounds
+from kvctl.trace_sources import FilesArgument, SampledBy, SinceOption, UntilOption, bounds_of, open_store
 
 if TYPE_CHECKING:
     from kvctl.traces.latency import Row, Snapshot
 
 FIGURES = ("average", "min", "max", "p50", "p95", "p99", "p999")
+EPISODES_SHOWN_MAX = 20
 SAME_PERIOD_RATIO = 0.9
 """The title shows one period if every node has counted for at least this fraction of the longest period."""
 
@@ -47,11 +49,14 @@ def latency(
         bool, typer.Option("--watch", "-w", help="Refresh continuously, showing the latest interval.")
     ] = False,
     every: EveryOption = None,
+    since: SinceOption = "",
+    until: UntilOption = "",
 ) -> Result | Results:
     """Show request latency by operation, consistency and stage.
 
     The count, average, minimum, maximum and percentiles cover all requests since each node started, or the
-    requests in the given trace files.
+    requests in the given trace files. With --since or --until, they come from the nodes' histories, and the
+    causes of slowness in that period follow. Each attempt counts, on each node that it has passed through.
     """
 
     def select_rows(rows: Sequence[Row]) -> list[Row]:
@@ -64,6 +69,9 @@ def latency(
 
     if files and (watch or every):
         raise usage("--watch requires a running cluster", "omit the trace files")
+    bounds = bounds_of(since, until)
+    if bounds and (watch or every):
+        raise usage("--watch shows the present", "omit --since and --until")
     if sampled_by and not files:
         raise usage("--sampled-by requires trace files, because the nodes' histograms count all requests")
 
@@ -72,7 +80,9 @@ def latency(
         return Result(_json(snapshot, rows), _parts(_title(snapshot), rows), refreshes=refreshes)
 
     if files:
-        return _from_files(context, [Path(file) for file in files], sampled_by or "", select_rows)
+        return _from_files(context, [Path(file) for file in files], bounds, sampled_by or "", select_rows)
+    if bounds:
+        return _from_history(context, bounds, select_rows)
     if watch or every:
         return (to_result(snapshot, refreshes=True) for snapshot in _intervals(context, every or INTERVAL_S))
     return to_result(_fetch(context))
@@ -90,10 +100,38 @@ def _matches(name: str, operation: str) -> bool:
     return name == operation or name.startswith((f"{operation}.", f"{operation}/"))
 
 
-def _from_files(context: Context, paths: list[Path], sampled_by: str, select_rows: Any) -> Result:
+def _from_history(context: Context, bounds: Bounds, select_rows: Any) -> Result:
+    from kvctl.history import read_history
+    from kvctl.traces.latency import Snapshot
+
+    with context.admin() as admin:
+        history = read_history(admin, bounds, with_series=True)
+    if not history.nodes:
+        reason = "; ".join(history.unreachable.values())
+        raise CliError(ExitCode.UNAVAILABLE, "UNAVAILABLE", "no node returned its history", reason)
+    for text in history.notes():
+        note(text)
+    snapshot = Snapshot.of_history(history)
+    rows = select_rows(snapshot.rows())
+    # The nodes return whole intervals, so the title shows what they cover.
+    from_ms = min((node.since_ms for node in snapshot.nodes.values()), default=bounds.from_ms)
+    to_ms = max((node.at_ms for node in snapshot.nodes.values()), default=bounds.end_ms)
+    nodes = ", ".join(sorted(snapshot.nodes)) or "no node has a history of this period"
+    parts = _parts(f"{nodes}, from {time_text(from_ms)} to {time_text(to_ms)}", rows)
+    for each in history.episodes[:EPISODES_SHOWN_MAX]:
+        length = duration_text((each.episode.to_ms - each.episode.from_ms) / 1000)
+        parts.append(f"{time_text(each.episode.from_ms)}  for {length}, {each.text}")
+    if len(history.episodes) > EPISODES_SHOWN_MAX:
+        parts.append(Notice("there were more causes of slowness; see kvctl events"))
+    return Result(_json(snapshot, rows) | {"episodes": [each.to_json() for each in history.episodes]}, parts)
+
+
+def _from_files(
+    context: Context, paths: list[Path], bounds: Bounds | None, sampled_by: str, select_rows: Any
+) -> Result:
     from kvctl.traces.latency import latency_of_traces
 
-    with open_store(context, paths) as store:
+    with open_store(context, paths, bounds) as store:
         rows = select_rows(latency_of_traces(store, sampled_by))
         unsampled = store.count("sampled_by in ('slow', 'failed', 'superseded')")
         total = store.count("not background")

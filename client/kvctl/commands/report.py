@@ -16,7 +16,8 @@ from kvctl.cli.files import open_output, output_name
 from kvctl.cli.format import size_text
 from kvctl.cli.options import CLUSTER, Context, app, command, timeout_option
 from kvctl.cli.output import Result, note
-from kvctl.trace_sources import notes
+from kvctl.cli.time_args import Bounds
+from kvctl.trace_sources import SinceOption, UntilOption, bounds_of, notes
 
 if TYPE_CHECKING:
     from kvctl.report.model import Report
@@ -48,6 +49,8 @@ def report(
             help="Show the N slowest requests, plus the slowest few of each kind.",
         ),
     ] = 20,
+    since: SinceOption = "",
+    until: UntilOption = "",
 ) -> Result:
     """Save the overview and latency pages of kvctl ui, with the slowest requests, as an HTML report.
 
@@ -60,7 +63,7 @@ def report(
     if output != STDOUT and Path(output).is_dir():
         raise usage(f"{output} is a directory", "pass a file name, for example: kvctl report -o report.html")
     with TraceStore() as store:
-        found = _collect(context, store, files or [], slowest)
+        found = _collect(context, store, files or [], bounds_of(since, until), slowest)
         content = saved_page(found, store).encode("utf-8", "backslashreplace")
     if output_name(output) == STDOUT:
         return Result(parts=[content])
@@ -70,7 +73,9 @@ def report(
     return Result(data, [f"{output}: {size_text(len(content))}"])
 
 
-def _collect(context: Context, store: TraceStore, files: list[Path], limit: int) -> Report:
+def _collect(
+    context: Context, store: TraceStore, files: list[Path], bounds: Bounds | None, limit: int
+) -> Report:
     """Collect the report's data. Missing sources are noted on standard error and in the report."""
     from kvctl.report.fetch import LiveData, fetch_live
     from kvctl.report.gather import build_report
@@ -82,11 +87,13 @@ def _collect(context: Context, store: TraceStore, files: list[Path], limit: int)
     reading = ReadStatus()
     if files:
         store.add(read_files(files, reading))
+        if bounds:
+            store.keep_only(bounds)
         sources.files = [str(file) for file in reading.files]
     if not files or context.endpoints_option or context.directory:
         sources.queried = context.endpoints
         try:
-            live = fetch_live(sources.queried, context.timeout_option_s or TIMEOUT_S, store)
+            live = fetch_live(sources.queried, context.timeout_option_s or TIMEOUT_S, store, bounds)
             sources.unreachable = live.unreachable
             sources.denied = live.denied
         except CliError as failure:

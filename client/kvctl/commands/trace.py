@@ -18,6 +18,9 @@ from kvctl.cli.table import Table
 from kvctl.trace_sources import (
     FilesArgument,
     SampledBy,
+    SinceOption,
+    UntilOption,
+    bounds_of,
     build_filter,
     empty_result_message,
     open_store,
@@ -44,12 +47,6 @@ NodeOption = Annotated[
 MinOption = Annotated[
     float, typer.Option("--min-ms", min=0, metavar="MS", help="Only requests that took at least this long.")
 ]
-SinceOption = Annotated[
-    str,
-    typer.Option(
-        "--since", metavar="TIME", help="Only requests since this time: an age (15m, 2h) or ISO 8601."
-    ),
-]
 ErrorsOption = Annotated[bool, typer.Option("--errors", help="Only requests that failed.")]
 WhereOption = Annotated[
     str,
@@ -75,6 +72,7 @@ def list_(
     sampled_by: SampledByOption = None,
     min_ms: MinOption = 0,
     since: SinceOption = "",
+    until: UntilOption = "",
     errors: ErrorsOption = False,
     node: NodeOption = "",
     where: WhereOption = "",
@@ -86,17 +84,18 @@ def list_(
     """List traced requests, slowest first, with the longest wait of each."""
     from kvctl.traces import tables
 
+    bounds = bounds_of(since, until)
     chosen = build_filter(
         operation=operation,
         sampled_by=sampled_by,
         min_ms=min_ms,
-        since=since,
+        bounds=bounds,
         errors=errors,
         node=node,
         where=where,
         background=background,
     )
-    with open_store(context, _paths(files), operation=operation, node=node) as store:
+    with open_store(context, _paths(files), bounds, operation=operation, node=node) as store:
         found = store.requests(chosen.where, chosen.parameters, limit=limit)
         total = store.count(chosen.where, chosen.parameters)
         parts: list[Part] = [
@@ -115,7 +114,7 @@ def show(context: Context, arguments: TraceArgument) -> Result:
     ids, paths = split(arguments)
     if len(ids) != 1:
         raise usage("exactly one trace id is required", "run kvctl trace list to see the available traces")
-    with open_store(context, paths) as store:
+    with open_store(context, paths, trace_ids=ids) as store:
         trace = store.trace(ids[0])
         explanations = [store.explain(trace, request) for request in trace.requests()[:1]]
     return Result(tables.trace_json(trace, explanations), tables.trace_parts(trace, explanations))
@@ -132,6 +131,7 @@ def explain(
     operation: OperationOption = "",
     sampled_by: SampledByOption = None,
     since: SinceOption = "",
+    until: UntilOption = "",
     errors: ErrorsOption = False,
     node: NodeOption = "",
     where: WhereOption = "",
@@ -144,10 +144,11 @@ def explain(
         raise usage(
             "a trace id and --slowest cannot be combined", "kvctl trace explain TRACE_ID, or --slowest N"
         )
+    bounds = bounds_of(since, until)
     chosen = build_filter(
-        operation=operation, sampled_by=sampled_by, since=since, errors=errors, node=node, where=where
+        operation=operation, sampled_by=sampled_by, bounds=bounds, errors=errors, node=node, where=where
     )
-    with open_store(context, paths, operation=operation, node=node) as store:
+    with open_store(context, paths, bounds, trace_ids=ids, operation=operation, node=node) as store:
         if ids:
             wanted = [(trace, request) for trace in map(store.trace, ids) for request in trace.requests()]
         else:
@@ -166,6 +167,7 @@ def critical_path(
     sampled_by: SampledByOption = None,
     min_ms: MinOption = 0,
     since: SinceOption = "",
+    until: UntilOption = "",
     node: NodeOption = "",
     where: WhereOption = "",
 ) -> Result:
@@ -182,10 +184,11 @@ def critical_path(
             "at most one trace id is allowed",
             "use kvctl trace critical-path TRACE_ID [FILE]..., or omit the id to aggregate all requests",
         )
+    bounds = bounds_of(since, until)
     chosen = build_filter(
-        operation=operation, sampled_by=sampled_by, min_ms=min_ms, since=since, node=node, where=where
+        operation=operation, sampled_by=sampled_by, min_ms=min_ms, bounds=bounds, node=node, where=where
     )
-    with open_store(context, paths, operation=operation, node=node) as store:
+    with open_store(context, paths, bounds, trace_ids=ids, operation=operation, node=node) as store:
         if not ids:
             parts = store.paths(chosen.where, chosen.parameters)
             table = tables.paths_table(parts) if parts else Notice(empty_result_message(store))
@@ -213,6 +216,8 @@ def diff(
     b: Annotated[str, typer.Option("--b", metavar="CONDITION", help="Filter for the second set.")] = "",
     operation: OperationOption = "",
     sampled_by: SampledByOption = None,
+    since: SinceOption = "",
+    until: UntilOption = "",
 ) -> Result:
     """Compare the latency of two sets of requests, stage by stage.
 
@@ -234,7 +239,7 @@ def diff(
         )
     samples = []
     for group in [paths] if a else [paths[:1], paths[1:]]:
-        with open_store(context, group, operation=operation) as store:
+        with open_store(context, group, bounds_of(since, until), operation=operation) as store:
             for condition in (a, b) if a else ("",):
                 chosen = build_filter(operation=operation, sampled_by=sampled_by, where=condition)
                 samples.append(store.samples(chosen.where, chosen.parameters))
@@ -248,11 +253,13 @@ def sql(
     context: Context,
     query: Annotated[str, typer.Argument(metavar="QUERY", help="SQL over spans, requests, steps and waits.")],
     files: FilesArgument = None,
+    since: SinceOption = "",
+    until: UntilOption = "",
 ) -> Result:
     """Query traces with DuckDB SQL. `describe requests` lists the columns of that table."""
     from kvctl.traces.tables import json_value
 
-    with open_store(context, _paths(files)) as store:
+    with open_store(context, _paths(files), bounds_of(since, until)) as store:
         rows = store.query(query)
     cells = [["" if value is None else value for value in row.values()] for row in rows]
     json_rows = [{name: json_value(value) for name, value in row.items()} for row in rows]

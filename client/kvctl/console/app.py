@@ -7,6 +7,7 @@ its own URL with htmx. GET never changes anything, and every POST needs a consol
 from __future__ import annotations
 
 import math
+import re
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -27,17 +28,23 @@ from kvcommon.keyspaces import split_key
 from kvctl.cli.errors import CliError, ExitCode, not_found, usage
 from kvctl.cli.format import count_text
 from kvctl.cli.output import Encoding
+from kvctl.cli.time_args import Bounds, Period
 from kvctl.console import keys, latency, palette
-from kvctl.console.overview import headline_of, nodes_of
+from kvctl.console.charts import cluster_charts, node_charts
+from kvctl.console.feed import WAIT_S_MAX
+from kvctl.console.overview import Nodes, headline_of, nodes_of
 from kvctl.console.playground import DELAY_MS, FAULT_S, HOT_KEY, Controls
-from kvctl.console.rendering import render, url
+from kvctl.console.rendering import PERIODS, render, url
 from kvctl.console.sources import Sources
 from kvctl.console.timeline import timeline_of
+from kvctl.console.traces import Wanted
+from kvctl.history import ClusterHistory
 from kvctl.playground.cluster import PlaygroundError
 from kvctl.remote.keyspaces import KeyspaceClient
 
 FORM_SIZE_BYTES_MAX = 1024 * 1024
-WINDOWS_S = {"15 min": 900, "1 h": 3600, "1 day": 86_400, "all": None}
+RANGE = ("since", "until")
+"""The fields of a query that select the period, which the links between pages keep."""
 TRACES_FRESH_S = 5
 """Opening the latency page fetches the traces again if they are older."""
 AREA = ("from", "to", "min", "max")
@@ -135,9 +142,14 @@ class Visit:
 
     def _page(self, template: str, status: int = 200, /, **values: Any) -> Response:
         sources = self._sources
-        common = {"section": self._section, "poll_url": self._url, "poll_s": 0, "sources": sources}
+        common: dict[str, Any] = {
+            "section": self._section,
+            "poll_url": self._url,
+            "poll_s": 0,
+            "sources": sources,
+        }
+        common["range"] = {name: self._query.text(name) for name in RANGE if template != "error"}
         if cluster := sources.cluster:
-            cluster.traffic.refresh()  # The charts then have a history when the user returns to them.
             health = cluster.health.read(0)
             identity = cluster.identity.read(0).value
             common |= {"health": health, "headline": headline_of(health), "identity": identity}
@@ -154,72 +166,112 @@ class Visit:
     def overview(self) -> Response:
         return self._page("overview", poll_s=1, **self._cluster_views())
 
+    def _period(self) -> Period:
+        """Return the page's period. By default, trace files are shown in full."""
+        period = Period(*map(self._query.text, RANGE))
+        period.bounds(("From", "To"))
+        is_whole = self._sources.has_files and self._section == "latency"
+        return period if any(period) or is_whole else Period(next(iter(PERIODS.values())))
+
     def _cluster_views(self) -> dict[str, Any]:
         cluster = self._sources.require_cluster()
+        period = self._period()
+        cluster.history[period].refresh()
         cluster.refresh_overview()
         health = cluster.health.read()
         placement = cluster.placement.read(0.1).value
-        traffic = cluster.traffic.read(0.1)
-        window = self._query.text("window")
-        window = window if window in WINDOWS_S else next(iter(WINDOWS_S))
+        records = cluster.records.read(0.1)
+        history = cluster.history[period].read(0.1 if health.error else WAIT_S_MAX)
+        episodes = history.value.episodes if history.value else []
         return {
             "nodes": health.value and nodes_of(health.value, placement),
-            "traffic": traffic,
-            "timeline": traffic.value and timeline_of(traffic.value.availability(WINDOWS_S[window])),
-            "window": window,
+            "period": period,
+            "history": history,
+            "charts": history.value and cluster_charts(history.value),
+            "records": records,
+            "timeline": records.value and timeline_of(records.value.availability(period), episodes),
             # The page then asks again as soon as it has loaded, instead of a second later.
-            "is_incomplete": health.value is None or traffic.value is None,
-            "windows": WINDOWS_S,
+            "is_incomplete": None in (health.value, records.value, history.value),
         }
+
+    def node(self) -> Response:
+        cluster = self._sources.require_cluster()
+        name = self._query.text("name")
+        period = self._period()
+        cluster.history[period].refresh()
+        health = cluster.health.read()
+        history = cluster.history[period].read()
+        nodes = None
+        if health.value is not None:
+            zones = nodes_of(health.value, cluster.placement.read(0.1).value).zones
+            own = {zone: [row] for zone, rows in zones.items() for row in rows if row.member.name == name}
+            if not own:
+                raise not_found(f"{name!r} is not a member of the cluster", "the overview lists the nodes")
+            nodes = Nodes(own)
+        values: dict[str, Any] = {"name": name, "nodes": nodes, "period": period, "history": history}
+        if (found := history.value) and name in found.nodes:
+            values["charts"] = node_charts(found, name)
+            values["own"] = ClusterHistory(found.bounds, {name: found.nodes[name]})
+        return self._page("node", poll_s=2, is_incomplete=found is None, **values)
 
     # Latency.
 
     def latency(self) -> Response:
         area = latency.Area(*map(self._query.number, AREA))
         filters = {name: self._query.text(name) for name in latency.FILTERS}
-        feed = self._sources.traces
+        period = self._period()
+        detail = Bounds(int(area.from_ms), int(area.to_ms or 0)) if area.from_ms else None
+        feed = self._sources.traces[Wanted(period, detail if self._sources.cluster else None)]
         reading = feed.read(0)
         # The traces stay as they are while the user explores them, and cost the nodes nothing meanwhile.
-        is_old = time.time() - reading.at_s > TRACES_FRESH_S and self._sources.cluster and not self._query
-        if not self._is_poll and (reading.value is None or is_old or "refresh" in self._query):
+        is_exploring = not self._sources.cluster or self._query.keys() - set(RANGE)
+        is_old = time.time() - reading.at_s > TRACES_FRESH_S and not is_exploring
+        if "refresh" in self._query and not self._is_poll:
+            self._sources.trace_reader.reread_files()
+        is_new = reading.value is None and reading.error is None
+        if is_new or (not self._is_poll and (reading.value is None or is_old or "refresh" in self._query)):
             feed.refresh()
         reading = feed.read()
         analysis = None
         if (traces := reading.value) and not reading.is_loading:
-            with traces.mutex:
-                analysis = latency.analyse(traces.store, filters, area, latency.LISTED_MAX)
+            with traces.opened() as store:
+                analysis = latency.analyse(store, filters, area, latency.LISTED_MAX, traces.bounds)
         poll_s = 0.3 if reading.is_loading else 0
-        values = {"reading": reading, "analysis": analysis, "filters": filters}
+        values = {"reading": reading, "analysis": analysis, "filters": filters, "period": period}
         return self._page("latency", selection=self._selection(), poll_s=poll_s, **values)
 
     def _selection(self) -> dict[str, bytes]:
-        """Return the filter and the area. A trace's URL keeps them, so that the user can return to them."""
-        return {name: self._query[name] for name in (*latency.FILTERS, *AREA)}
+        """Return the filter, the area and the period. A trace's URL keeps them for the way back."""
+        return {name: self._query[name] for name in (*latency.FILTERS, *AREA, *RANGE)}
 
     def trace(self) -> Response:
         trace_id = self._query.text("id")
         if trace_id.count("-") == 3:  # This is a W3C traceparent.
             trace_id = trace_id.split("-")[1]
-        feed = self._sources.traces
-        for may_refresh in (not self._is_poll, False):
-            reading = feed.read()
-            if reading.is_loading:
-                return self._page("trace", view=None, selection=self._selection(), poll_s=0.3)
-            failure = reading.error or not_found("no traces have been read yet")
-            if traces := reading.value:
-                try:
-                    with traces.mutex:
-                        view = latency.trace_view(traces.store, trace_id, self._query.text("span"))
-                    return self._page("trace", view=view, selection=self._selection())
-                except CliError as error:
-                    failure = traces.failure or error
-            if not may_refresh:
-                break
-            feed.refresh()  # The request may have been made after the traces were read.
-        if failure.code is ExitCode.NOT_FOUND:
-            hint = "nodes keep only their latest traces; pass their trace files to kvctl ui to see older ones"
-            raise not_found(failure.message, hint)
-        raise failure
+        if not re.fullmatch("[0-9a-fA-F]{1,32}", trace_id):
+            raise not_found(f"no trace id starts with {trace_id!r}", "a trace id has 32 hexadecimal digits")
+        sources = self._sources
+        feed = sources.traces[Wanted(self._period(), trace_id=trace_id if sources.cluster else "")]
+        reading = feed.read(0)
+        # The request may have been made, or its other parts traced, since the last attempt.
+        if (reading.value is None and reading.error is None) or (sources.cluster and not self._is_poll):
+            feed.refresh()
+        reading = feed.read()
+        if reading.is_loading:
+            return self._page("trace", view=None, selection=self._selection(), poll_s=0.3)
+        if (traces := reading.value) is None:
+            raise reading.error or not_found("no traces have been read yet")
+        try:
+            with traces.opened() as store:
+                view = latency.trace_view(store, trace_id, self._query.text("span"))
+        except CliError as error:
+            if traces.failure or error.code is not ExitCode.NOT_FOUND:
+                raise traces.failure or error from None
+            hint = (
+                "nodes keep their latest traces, and of older ones the slowest, the failed and a few typical"
+            )
+            raise not_found(error.message, hint) from None
+        return self._page("trace", view=view, selection=self._selection())
 
     # Keys.
 
@@ -375,6 +427,7 @@ ROUTES: tuple[tuple[str, str, str, Callable[[Visit], Response]], ...] = (
     ("GET", "/", "", Visit.home),
     ("GET", "/status", "", Visit.status),
     ("GET", "/overview", "overview", Visit.overview),
+    ("GET", "/node", "overview", Visit.node),
     ("GET", "/latency", "latency", Visit.latency),
     ("GET", "/trace", "latency", Visit.trace),
     ("GET", "/keys", "keys", Visit.keys),

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Generic, TypeVar
 
 from kvctl.cli.errors import CliError, ExitCode
 
+Key = TypeVar("Key", bound=Hashable)
 Value = TypeVar("Value")
 
 IDLE_AFTER_S = 10.0
 """A feed stops polling when no page has read it for this long."""
 WAIT_S_MAX = 0.4
 """The longest time for which a page waits for a feed that was idle."""
+FEEDS_MAX = 16
 OVERDUE_S = 5.0
 """A value is stale if its successor is this late."""
 
@@ -104,3 +107,28 @@ class Feed(Generic[Value]):
         except Exception as error:  # The page would otherwise show its last value forever.
             defect = CliError(ExitCode.INTERNAL, "DEFECT", f"kvctl failed: {error!r}", "please report this")
             return replace(self._reading, error=defect)
+
+
+class Feeds(Generic[Key, Value]):
+    """A feed for each of the most recently used arguments of a function."""
+
+    def __init__(self, fetch: Callable[[Key], Value], interval_of: Callable[[Key], float | None]) -> None:
+        self._fetch = fetch
+        self._interval_of = interval_of
+        self._mutex = threading.Lock()
+        self._feeds: dict[Key, Feed[Value]] = {}
+
+    def __getitem__(self, key: Key) -> Feed[Value]:
+        with self._mutex:
+            feed = self._feeds.pop(key, None) or Feed(partial(self._fetch, key), self._interval_of(key))
+            self._feeds[key] = feed
+            if len(self._feeds) > FEEDS_MAX:  # That feed becomes idle by itself.
+                del self._feeds[next(iter(self._feeds))]
+            return feed
+
+    def close(self) -> None:
+        """Close all feeds."""
+        with self._mutex:
+            feeds = list(self._feeds.values())
+        for feed in feeds:
+            feed.close()

@@ -5,11 +5,14 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from kvctl.cli.errors import CliError
+from kvctl.cli.time_args import Bounds
 from kvctl.console.timeline import Tick, time_axis
+from kvctl.history import ClusterHistory
 from kvctl.report import gather
 from kvctl.report.format import tick_duration
 from kvctl.report.model import SlowRequest
@@ -20,8 +23,9 @@ from kvctl.traces.format import describe_wait, join_names
 from kvctl.traces.latency import Snapshot
 from kvctl.traces.node import Node
 from kvctl.traces.read import ReadStatus
+from kvctl.traces.request import HAS_FAILED
 from kvctl.traces.span import Span
-from kvctl.traces.store import TYPICAL_COUNT_MIN, UNBIASED, TraceStore
+from kvctl.traces.store import TYPICAL_COUNT_MIN, UNBIASED, Baseline, TraceStore
 from kvctl.traces.tree import Trace
 from kvctl.traces.waterfall import Row
 
@@ -40,23 +44,43 @@ NODE_SHARE_MIN = 0.2
 FILTERS = ("operation", "consistency", "node")
 
 
+@dataclass(eq=False)
 class Traces:
-    """The traces at one moment, with the figures that do not depend on a selection."""
+    """The traces of one period, with the figures that do not depend on a selection."""
 
-    def __init__(
-        self, store: TraceStore, reading: ReadStatus, histograms: Snapshot, failure: CliError | None
-    ) -> None:
-        self.store = store
-        self.mutex = threading.Lock()
-        """Guards `store`, because a DuckDB connection serves one thread at a time."""
-        self.notes = list(notes(reading))
-        self.failure = failure
-        """The reason why the cluster's traces are missing."""
-        self.latency = gather.latency(store, histograms)
-        self.over_time = gather.over_time(store)
+    store: TraceStore
+    """It may also have traces of other periods."""
+    mutex: threading.Lock
+    """Guards `store`, because a DuckDB connection serves one thread at a time."""
+    bounds: Bounds
+    reading: ReadStatus
+    history: ClusterHistory | None
+    baseline: Baseline | None
+    failure: CliError | None
+    """The reason why the cluster's traces are missing."""
+    has_files: bool
+
+    def __post_init__(self) -> None:
+        store = self.store
+        self.notes = list(notes(self.reading))
+        histograms = Snapshot.of_history(self.history) if self.history else Snapshot()
+        is_counted = self.history is not None and self.history.nodes and not self.has_files
+        self.latency = (
+            gather.latency_of_nodes(histograms) if is_counted else gather.latency(store, histograms)
+        )
+        from_ms, to_ms = self.bounds
+        where = f"not background and start_ns // 1000000 between {from_ms} and {to_ms or 2**62}"
+        self.over_time = gather.over_time(store, where)
         columns = ", ".join(f"list(distinct {name} order by {name}) as {name}" for name in FILTERS)
-        (found,) = store.query(f"select {columns} from requests where not background")
+        (found,) = store.query(f"select {columns} from requests where {where}")
         self.choices = {name: [value for value in values or () if value] for name, values in found.items()}
+
+    @contextmanager
+    def opened(self) -> Iterator[TraceStore]:
+        """Yield the store for exclusive use, with the baseline of this period."""
+        with self.mutex:
+            self.store.baseline = self.baseline
+            yield self.store
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,16 +170,20 @@ class Analysis:
     slowest: Sequence[SlowRequest]
 
 
-def analyse(store: TraceStore, filters: Mapping[str, str], area: Area, listed_max: int) -> Analysis | None:
+def analyse(
+    store: TraceStore, filters: Mapping[str, str], area: Area, listed_max: int, bounds: Bounds | None = None
+) -> Analysis | None:
     """Analyse an area of the requests that match `filters`. Return None if no request matches them."""
-    population = build_filter(operation=filters.get("operation", ""), node=filters.get("node", ""))
+    population = build_filter(
+        operation=filters.get("operation", ""), node=filters.get("node", ""), bounds=bounds
+    )
     if consistency := filters.get("consistency"):
         population.add("consistency = ?", consistency)
     (extent,) = store.query(
         f"""select count(*) as total, min(start_ns) // 1000000 as from_ms, max(start_ns) // 1000000 as to_ms,
-          if(count(*) filter ({UNBIASED}) >= {TYPICAL_COUNT_MIN},
-             quantile_disc(duration_ns, {SLOWEST_QUANTILE}) filter ({UNBIASED}),
-             quantile_disc(duration_ns, {SLOWEST_QUANTILE})) / 1e6 as slow_ms
+          least(if(count(*) filter ({UNBIASED}) >= {TYPICAL_COUNT_MIN},
+                   quantile_disc(duration_ns, {SLOWEST_QUANTILE}) filter ({UNBIASED}), null),
+                quantile_disc(duration_ns, {SLOWEST_QUANTILE})) / 1e6 as slow_ms
         from requests where {population.where}""",
         population.parameters,
     )
@@ -203,7 +231,7 @@ def _heat_map(store: TraceStore, population: Filter, from_ms: int, to_ms: int) -
     found = store.query(
         f"""select start_ns // 1000000 // {step_ms} - {first} as position, count(*) as requests,
           floor(log10(greatest(duration_ns, {DURATION_NS_MIN})) * {ROWS_PER_DECADE})::integer as level,
-          bool_or(error <> '') as has_errors
+          bool_or({HAS_FAILED}) as has_errors
         from requests where {population.where} group by all order by all""",
         population.parameters,
     )

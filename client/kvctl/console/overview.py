@@ -77,7 +77,7 @@ def headline_of(reading: Reading[Examination]) -> Headline:
     if reading.value is None or reading.is_stale:
         return Headline("neutral", "Connecting", "The console is waiting for the nodes to respond.")
     health = reading.value.health
-    if not health.problems:
+    if not health.problems and not health.slowness:
         advice = "" if health.warnings else "There is nothing to do."
         return Headline("good", "Healthy", f"The cluster is {health.verdict}.", advice, health.warnings)
     details = [*health.problems, *health.warnings]
@@ -105,8 +105,8 @@ def headline_of(reading: Reading[Examination]) -> Headline:
     advice = f"{remark[:1].upper()}{remark[1:]}. " if remark else ""
     if any(status.node.degraded for status in successes(reading.value.statuses).values()):
         advice += "A degraded node gives up its leaderships; check its machine. "
-    advice += "Stop no other node until this is resolved."
-    return Headline("warning", "At risk", f"{problem}.", advice, rest)
+    advice += "Stop no other node until this is resolved." if health.problems else ""
+    return Headline("warning", "Slow" if first in health.slowness else "At risk", f"{problem}.", advice, rest)
 
 
 def nodes_of(examination: Examination, placement: cluster_pb2.NodesResponse | None) -> Nodes:
@@ -142,12 +142,14 @@ def _row(
     return NodeRow(
         status.node,
         state,
-        "good" if state == "ACTIVE" else "warning",
+        "good" if state == "ACTIVE" and not status.episodes else "warning",
         status,
         [shard.shard for shard in status.shards],
         [shard.shard for shard in status.shards if shard.role == kv_pb2.ROLE_LEADER],
         lag,
-        status.node.degraded or plan_text(plan),
+        status.node.degraded
+        or ", ".join(episode.description for episode in status.episodes)
+        or plan_text(plan),
         lag > LAG_ENTRIES_MAX,
     )
 

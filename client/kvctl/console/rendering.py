@@ -21,6 +21,7 @@ from kvctl.cli.format import HLC_COUNTER_BITS, count_text, duration_text, number
 from kvctl.cli.format_status import used_text
 from kvctl.cli.output import Encoding
 from kvctl.console import keys, palette
+from kvctl.console.charts import rate_text
 from kvctl.console.latency import on_critical_path
 from kvctl.console.timeline import CAUSES, time_axis
 from kvctl.report.format import count, duration_ms_text, moment_text, percent_text, tick_duration, tick_time
@@ -28,13 +29,29 @@ from kvctl.report.scales import round_up
 from kvctl.traces.format import describe_wait, format_duration, join_names
 from kvctl.traces.tables import span_details
 
+PERIODS = {"15 min": "15m", "1 h": "1h", "1 day": "1d", "1 week": "7d"}
+"""The periods that a page offers, each with its start. The first is the default."""
+CONTEXT_MS_MIN = 30_000
 
-def url(page: str, parameters: Mapping[str, Any] | None = None, /, **more: Any) -> str:
+
+def around_of(from_ms: int, to_ms: int) -> dict[str, str]:
+    """Return the query for a period that shows an episode together with the time before and after it."""
+    margin_ms = max(CONTEXT_MS_MIN, (to_ms - from_ms) // 2)
+    ends = {"since": from_ms - margin_ms, "until": to_ms + margin_ms}
+    return {name: time_text(at_ms)[:19].replace("T", " ") for name, at_ms in ends.items()}
+
+
+def url(page: str, /, *parameters: Mapping[str, Any], **more: Any) -> str:
     """Return the relative URL of a page. Parameters that are None or empty are left out."""
-    given = {
-        name: value for name, value in {**(parameters or {}), **more}.items() if value not in (None, "", b"")
-    }
+    merged = {name: value for each in (*parameters, more) for name, value in each.items()}
+    given = {name: value for name, value in merged.items() if value not in (None, "", b"")}
     return f"{page}?{urlencode(given, safe='/')}" if given else page
+
+
+def _recent(unix_ms: int) -> str:
+    """Format a time of day, with its date unless that is today's."""
+    date, _, clock = time_text(int(unix_ms)).partition("T")
+    return clock[:8] if time_text(int(time.time() * 1000)).startswith(date) else f"{date} {clock[:8]}"
 
 
 def _finalize(value: object) -> object:
@@ -45,10 +62,6 @@ def _finalize(value: object) -> object:
     if isinstance(value, str) and not isinstance(value, Markup):
         return printable(value, keep="\n\t").encode(errors="backslashreplace").decode()
     return value
-
-
-def _rate(per_s: float) -> str:
-    return f"{per_s:,.0f}" if per_s >= 10 or not per_s else f"{per_s:.1f}"
 
 
 TEMPLATES = Environment(
@@ -64,6 +77,7 @@ TEMPLATES = Environment(
 TEMPLATES.filters |= {
     "age": lambda unix_s: duration_text(max(0, time.time() - unix_s)),
     "clock": lambda unix_ms: tick_time(int(unix_ms), 1000),
+    "recent": _recent,
     "counted": count_text,
     "hlc_ms": lambda hlc: hlc >> HLC_COUNTER_BITS,
     "iso": time_text,
@@ -75,7 +89,7 @@ TEMPLATES.filters |= {
     "numbers": numbers_text,
     "percent": percent_text,
     "preview": keys.preview,
-    "rate": _rate,
+    "rate": rate_text,
     "seconds": duration_text,
     "size": size_text,
     "stage_class": palette.stage_class,
@@ -83,6 +97,8 @@ TEMPLATES.filters |= {
 }
 TEMPLATES.globals |= {
     "CAUSES": CAUSES,
+    "PERIODS": PERIODS,
+    "around_of": around_of,
     "STAGES": palette.STAGES,
     "breadcrumbs": keys.breadcrumbs,
     "client_operations": client_operations,

@@ -36,6 +36,7 @@ def saved_page(report: Report, store: TraceStore) -> str:
         findings=findings(report),
         headline=examination and headline_of(Reading(examination)),
         nodes=examination and nodes_of(examination, report.placement),
-        timeline=report.availability and timeline_of(report.availability),
+        timeline=report.availability
+        and timeline_of(report.availability, report.history.episodes if report.history else ()),
         analysis=analyse(store, {}, Area(), listed_max=0),
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -17,24 +17,25 @@ from kvctl.activity.locks import PREFIX, REQUESTS_MAX, Locks, fetch_locks, reada
 from kvctl.activity.superseded import fetch_superseded
 from kvctl.activity.top import Top, fetch_top
 from kvctl.activity.transactions import fetch_transactions
+from kvctl.availability.fetch import collect
 from kvctl.cli.errors import CliError, ExitCode, successes, usage
 from kvctl.cli.options import Context
-from kvctl.console.feed import Feed
-from kvctl.console.latency import Traces
+from kvctl.cli.time_args import Period
+from kvctl.console.feed import Feed, Feeds
 from kvctl.console.playground import Controls
-from kvctl.console.traffic import TrafficMeter
+from kvctl.console.timeline import Records
+from kvctl.console.traces import TraceReader
 from kvctl.health import Examination, examine
+from kvctl.history import ClusterHistory, read_history
 from kvctl.playground.cluster import Playground
 from kvctl.remote.admin import Admin
 from kvctl.remote.store import failure_of, open_client
-from kvctl.traces.latency import Snapshot, read_latency
-from kvctl.traces.read import ReadStatus, read_files, read_live
-from kvctl.traces.store import TraceStore
 
 Value = TypeVar("Value")
 
 HEALTH_INTERVAL_S = 0.5
 INTERVAL_S = 2.0
+PAST_INTERVAL_S = 10.0
 IDENTITY_INTERVAL_S = 10.0
 ROWS_MAX = 20
 TOP_ROWS_MAX = 8
@@ -57,7 +58,14 @@ class Cluster:
         self._client: Client | None = None
         self.health = self._feed(self._examine, HEALTH_INTERVAL_S)
         self.placement = self._feed(Admin.nodes, INTERVAL_S)
-        self.traffic = self._feed(TrafficMeter().sample, INTERVAL_S)
+        self.records = self._feed(lambda admin: Records(collect(admin)), INTERVAL_S)
+        self._history_mutex = threading.Lock()
+        self._history_admin = self._resources.enter_context(self.admin())
+        self.history = Feeds(
+            self._read_history, lambda period: PAST_INTERVAL_S if period.until else INTERVAL_S
+        )
+        """The nodes' histories by period."""
+        self._resources.callback(self.history.close)
         self.identity = self._feed(_identity, IDENTITY_INTERVAL_S)
         self.activity: dict[str, Feed[Any]] = {
             "top": self._feed(lambda admin: without_lock_scans(fetch_top(admin, TOP_ROWS_MAX)), INTERVAL_S),
@@ -76,7 +84,7 @@ class Cluster:
 
     def refresh_overview(self) -> None:
         """Start all feeds of the overview together, so that a page waits for them only once."""
-        for feed in (self.health, self.placement, self.traffic, self.identity):
+        for feed in (self.health, self.placement, self.records, self.identity):
             feed.refresh()
 
     def admin(self) -> Admin:
@@ -106,6 +114,13 @@ class Cluster:
             return fetch(admin)
 
         return self._resources.enter_context(closing(Feed(fetch_again, interval_s)))
+
+    def _read_history(self, period: Period) -> ClusterHistory:
+        with self._history_mutex:
+            admin = self._history_admin
+            admin.endpoints = self.endpoints
+            admin.restart_timeout()
+            return read_history(admin, period.bounds())
 
     def _locks(self, admin: Admin) -> Locks:
         with self.client() as client:
@@ -161,9 +176,9 @@ class Sources:
         self.may_write = may_write
         self.cluster = Cluster(context) if context else None
         self.controls = Controls(context) if context and context.playground and may_write else None
-        self._files = files
-        self._first = self._read_traces(None) if files else None
-        self.traces = Feed(self._next_traces, None)
+        self.has_files = bool(files)
+        self.trace_reader = TraceReader(files, self._admin_for_traces if context else None)
+        self.traces = Feeds(self.trace_reader.read, lambda _: None)
 
     def require_cluster(self) -> Cluster:
         """Return the cluster, or raise `CliError` if the console shows only trace files."""
@@ -204,25 +219,6 @@ class Sources:
             if resource is not None:
                 resource.close()
 
-    def _next_traces(self) -> Traces:
-        first = self._first
-        self._first = None
-        return first if first and self.cluster is None else self._read_traces(self.cluster)
-
-    def _read_traces(self, cluster: Cluster | None) -> Traces:
-        store = TraceStore()  # A page may still use the previous store, so the garbage collector closes it.
-        reading = ReadStatus()
-        store.add(read_files(self._files, reading))
-        histograms = Snapshot()
-        denial = None
-        if cluster is not None:
-            with Admin(cluster.endpoints, cluster.context.timeout_s * TRACES_TIMEOUT_FACTOR) as admin:
-                try:
-                    store.add(read_live(admin, reading))
-                except CliError as error:
-                    if not error.is_denial and not self._files:
-                        raise
-                    denial = error
-            with cluster.admin() as admin, suppress(CliError):  # The traces then provide the percentiles.
-                histograms = read_latency(admin)
-        return Traces(store, reading, histograms, denial)
+    def _admin_for_traces(self) -> Admin:
+        cluster = self.require_cluster()
+        return Admin(cluster.endpoints, cluster.context.timeout_s * TRACES_TIMEOUT_FACTOR)

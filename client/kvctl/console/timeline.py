@@ -7,17 +7,24 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from kvctl.availability.intervals import Interval
+from kvapi.v1.observability_pb2 import EPISODE_CAUSE_DEGRADED
+from kvctl.availability.fetch import AvailabilityRecords
+from kvctl.availability.intervals import Interval, clip
+from kvctl.availability.merge import availability
 from kvctl.availability.model import Availability, Election, Figures, Outage
 from kvctl.cli.format import numbers_text
+from kvctl.cli.time_args import Period
 from kvctl.console import palette
 from kvctl.console.overview import natural_order
+from kvctl.history import NodeEpisode
 from kvctl.report.format import duration_ms_text, moment_text, tick_time
 from kvctl.report.scales import time_step_ms, time_ticks
 
 LISTED_MAX = 100
 """Only this many of the latest events, outages and elections are listed."""
 TICKS = 6
+VERDICT_MARGIN_MS = 2_000
+"""A node gives up its leaderships at once, but its history sees the reason up to a second later."""
 SEGMENT_PERCENT_MIN = 0.3
 """A short outage is drawn this wide, so that it stays visible."""
 CHARACTER_PERCENT = 1.3
@@ -79,6 +86,24 @@ class Timeline:
     elections: Sequence[Election]
 
 
+class Records:
+    """The nodes' records of failures and elections at one moment."""
+
+    def __init__(self, records: AvailabilityRecords) -> None:
+        self._records = records
+        self._merged: dict[Period, Availability] = {}
+
+    def availability(self, period: Period) -> Availability:
+        """Return the availability in the part of a period that is on record."""
+        if period not in self._merged:
+            records = self._records
+            bounds = period.bounds()
+            first_ms = min((event.at_ms for each in records.answers for event in each.events[:1]), default=0)
+            window = (bounds.from_ms if bounds.from_ms > first_ms else None, bounds.to_ms or None)
+            self._merged[period] = availability(records.answers, records.missing, records.replicas, window)
+        return self._merged[period]
+
+
 def time_axis(from_ms: int, to_ms: int) -> list[Tick]:
     """Return round times as labels, leaving out those that would stick out at either end."""
     length_ms = max(to_ms - from_ms, 1)
@@ -90,8 +115,8 @@ def time_axis(from_ms: int, to_ms: int) -> list[Tick]:
     return [tick for tick in ticks if 4 <= tick.at <= 96]
 
 
-def timeline_of(found: Availability) -> Timeline:
-    """Lay out the availability of a cluster."""
+def timeline_of(found: Availability, episodes: Sequence[NodeEpisode] = ()) -> Timeline:
+    """Lay out the availability of a cluster, and the periods in which its nodes were slow."""
     window = found.window
     names = sorted((node.name for node in found.nodes), key=natural_order)
 
@@ -111,6 +136,12 @@ def timeline_of(found: Availability) -> Timeline:
         segments = [
             *(segment(interval, "up", "Observed") for interval in node.observed),
             *(segment(interval, "recovering", "Recovering") for interval in node.recovering),
+            *(
+                segment(interval, "slow", each.text)
+                for each in episodes[:LISTED_MAX]
+                if each.node == node.name and each.is_slowness
+                for interval in clip([Interval(each.episode.from_ms, each.episode.to_ms)], window)
+            ),
             *down(node.outages, "Down"),
             *(segment(Interval(at, at), "start", "Started") for at in node.starts if at >= window.from_ms),
         ]
@@ -131,7 +162,7 @@ def timeline_of(found: Availability) -> Timeline:
         nodes,
         shards,
         [(name, palette.node_class(names, name)) for name in names],
-        sorted([*_node_events(found), *_election_events(elections)], reverse=True)[:LISTED_MAX],
+        sorted([*_node_events(found), *_election_events(elections, episodes)], reverse=True)[:LISTED_MAX],
         sorted(outages, key=lambda entry: entry[1].interval, reverse=True)[:LISTED_MAX],
         sorted(elections, key=lambda election: election.at_ms, reverse=True)[:LISTED_MAX],
     )
@@ -148,7 +179,7 @@ def _node_events(found: Availability) -> Iterator[Event]:
             yield Event(outage.interval.from_ms, tone, f"{node.name} {what}, and {length}.")
 
 
-def _election_events(elections: Iterable[Election]) -> Iterator[Event]:
+def _election_events(elections: Iterable[Election], episodes: Sequence[NodeEpisode]) -> Iterator[Event]:
     groups: dict[tuple[int, str, str], list[Election]] = defaultdict(list)
     for election in elections:
         groups[election.at_ms // 5000, election.leader, election.cause].append(election)
@@ -160,4 +191,9 @@ def _election_events(elections: Iterable[Election]) -> Iterator[Event]:
             text += f" after {duration_ms_text(max(election.leaderless_ms for election in group))}"
         reason = f": {CAUSES[cause]}" if cause in CAUSES else ""
         at_ms = min(election.at_ms for election in group)
+        for each in episodes if cause == "TRANSFER" else ():
+            episode = each.episode
+            is_then = episode.from_ms - VERDICT_MARGIN_MS <= at_ms <= episode.to_ms
+            if is_then and episode.cause == EPISODE_CAUSE_DEGRADED and each.node == group[0].previous:
+                reason = f", because {each.text}"
         yield Event(at_ms, "warning" if is_failover else "neutral", f"{text}{reason}.")

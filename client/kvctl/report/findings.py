@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 
 from kvctl.availability.model import Availability, NodeAvailability, SuccessRate
 from kvctl.availability.outcomes import client_operations, unanswered_counts
+from kvctl.availability.shards import HANDOVER_MS_MAX
 from kvctl.cli.format import count_text
 from kvctl.report.format import count, duration_ms_text, moment_text, percent_text
 from kvctl.report.model import Kind, Report
@@ -17,8 +18,6 @@ from kvctl.traces.format import format_duration, join_names, times
 
 SENTENCES_MAX = 3
 FAILED_NAMED_MAX = 3
-HANDOVER_MS_MAX = 1_000
-"""A planned gap between two leaders that lasts longer is an outage, for example without a majority."""
 SHARE_MIN = 0.15
 """A stage is named only if it accounts for at least this fraction of the time."""
 TAIL_RATIO_MIN = 8

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 
 from kvcommon.histogram import Histogram
 from kvctl.availability.clients import client_success_rates
@@ -59,7 +60,8 @@ def latency_of_nodes(snapshot: Snapshot) -> Latency | None:
         if not stage and not operation.startswith(ADMIN_PREFIX)
     }
     since_ms = min((node.since_ms for node in snapshot.nodes.values()), default=0)
-    return _latency(since_ms, found, snapshot.rows())
+    counted = _latency(since_ms, found, snapshot.rows())
+    return counted and replace(counted, is_of_period=snapshot.is_of_period)
 
 
 def latency_of_spans(store: TraceStore) -> Latency | None:
@@ -80,7 +82,7 @@ def with_clients(counted: Latency, traced: Latency) -> Latency:
     seen = {kind: traced.distributions[kind] for kind in traced.distributions if kind.by_client}
     together = {**counted.distributions, **seen}
     distributions = {kind: together[kind] for kind in sorted(together, key=lambda kind: kind.is_subrequest)}
-    return Latency(counted.since_ms, distributions, {**traced.stages, **counted.stages})
+    return replace(counted, distributions=distributions, stages={**traced.stages, **counted.stages})
 
 
 def latency(store: TraceStore, snapshot: Snapshot) -> Latency | None:
@@ -104,28 +106,28 @@ def _latency(
     return Latency(since_ms, distributions, stages) if distributions else None
 
 
-def over_time(store: TraceStore) -> dict[Kind, OverTime]:
+def over_time(store: TraceStore, where: str = "not background") -> dict[Kind, OverTime]:
     """Return the stage times of each kind over time. Kinds with fewer requests get longer intervals."""
-    window = window_of_spans(store)
+    window = window_of_spans(store, where)
     if window is None:
         return {}
     sampled_by: dict[Kind, dict[str, int]] = defaultdict(dict)
     for row in store.query(
-        f"select {_KIND}, sampled_by, count(*) as n from requests where not background group by all"
+        f"select {_KIND}, sampled_by, count(*) as n from requests where {where} group by all"
     ):
         sampled_by[_kind(row)][row["sampled_by"]] = row["n"]
     ranked = sorted(sampled_by, key=lambda kind: (-sum(sampled_by[kind].values()), kind))
-    return {kind: _over_time(store, kind, window, sampled_by[kind]) for kind in ranked}
+    return {kind: _over_time(store, where, kind, window, sampled_by[kind]) for kind in ranked}
 
 
 def _over_time(
-    store: TraceStore, kind: Kind, window: tuple[int, int], sampled_by: Mapping[str, int]
+    store: TraceStore, where: str, kind: Kind, window: tuple[int, int], sampled_by: Mapping[str, int]
 ) -> OverTime:
     wanted = min(INTERVALS_MAX, max(INTERVALS_MIN, sum(sampled_by.values()) // PER_INTERVAL))
     step_ms = time_step_ms(window[1] - window[0], wanted)
     begin_ms = window[0] // step_ms * step_ms
     position = f"(start_ns // 1000000 - {begin_ms}) // {step_ms} as bucket"
-    chosen = "not background and operation = ? and consistency = ? and by_client = ?"
+    chosen = f"{where} and operation = ? and consistency = ? and by_client = ?"
     counts = store.query(f"select {position}, count(*) as n from requests where {chosen} group by all", kind)
     requests = {row["bucket"]: row["n"] for row in counts}
     means_ns: dict[int, dict[str, float]] = defaultdict(dict)
@@ -232,11 +234,11 @@ def outcomes_of_traces(store: TraceStore) -> tuple[SuccessRate, ...]:
     return success_rates(counts)
 
 
-def window_of_spans(store: TraceStore) -> tuple[int, int] | None:
+def window_of_spans(store: TraceStore, where: str = "not background") -> tuple[int, int] | None:
     """Return the start of the first request and the end of the last in Unix milliseconds, or None."""
     (row,) = store.query(
-        """select min(start_ns) // 1000000 as from_ms, max(start_ns + duration_ns) // 1000000 + 1 as to_ms
-        from requests where not background"""
+        f"""select min(start_ns) // 1000000 as from_ms, max(start_ns + duration_ns) // 1000000 + 1 as to_ms
+        from requests where {where}"""
     )
     return None if row["from_ms"] is None else (row["from_ms"], row["to_ms"])
 
@@ -260,6 +262,7 @@ def build_report(store: TraceStore, live: LiveData | None, sources: Sources, lim
         slowest_of_all=limit,
         events=background_events(store) if found is None else (),
         availability=found,
+        history=live.history,
         outcomes=found.outcomes if found is not None else (),
         outcomes_of_clients=outcomes_of_clients(store),
         outcomes_of_traces=outcomes_of_traces(store),

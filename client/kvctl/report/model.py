@@ -11,6 +11,7 @@ from kvapi.v1 import cluster_pb2
 from kvcommon.histogram import Histogram
 from kvctl.availability.model import Availability, SuccessRate
 from kvctl.health import Examination
+from kvctl.history import ClusterHistory
 from kvctl.traces.critical_path import Part
 from kvctl.traces.explain import Explanation
 from kvctl.traces.latency import Row as StageRow
@@ -51,6 +52,8 @@ class Latency:
     """The total durations, in microseconds."""
     stages: Mapping[Kind, Sequence[StageRow]]
     """The durations of the individual stages, in microseconds."""
+    is_of_period: bool = False
+    """True if the figures come from the nodes' histories."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +151,7 @@ class Report:
     """The number of leading entries of `slowest` that are the slowest overall."""
     events: Sequence[Event] = ()
     availability: Availability | None = None
+    history: ClusterHistory | None = None
     outcomes: Sequence[SuccessRate] = ()
     """The success rates of all requests, from the nodes' counters."""
     outcomes_of_clients: Sequence[SuccessRate] = ()

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from kvctl.cli.format import count_text
 from kvctl.traces.critical_path import Part, Step
+from kvctl.traces.derive import EVENT_LOOP, LAG, NETWORK_DELAY
 from kvctl.traces.format import format_duration, join_names, times
 from kvctl.traces.node import Node
 from kvctl.traces.related import DISK_STALL, ELECTION, EVENTUAL_APPLY, WAL_BATCH, is_background
@@ -19,6 +20,7 @@ from kvctl.traces.tree import Trace
 
 LARGE_COMMIT_RECORDS_MIN = 64
 """A group commit with at least this many records is mentioned as a cause."""
+LAG_SHARE_MIN = 0.25
 _DISK_STAGES = ("fsync", "wal_write", "wal_queue")
 
 
@@ -30,6 +32,8 @@ def causes_of(trace: Trace, request: Node, steps: Sequence[Step], parts: Sequenc
     yield from _hot_keys(nodes, parts)
     yield from _needed_follower(nodes, steps, parts)
     yield from _failed_nodes(nodes, parts)
+    yield from _late_loops(request, nodes, parts)
+    yield from _slow_links(nodes, parts)
     yield from _stalls(trace.related, parts)
     yield from _writes_before(trace.related, nodes, parts)
     yield from _large_commits(nodes, parts)
@@ -132,6 +136,30 @@ def _were(names: Sequence[str]) -> str:
     return f"{join_names(names)} {'was' if len(names) == 1 else 'were'}"
 
 
+def _late_loops(request: Node, nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str]:
+    """Name the nodes that lacked CPU time, which lengthens whichever stage is running on them."""
+    hosts = {part.where or request.where for part in parts}
+    hosts -= {part.where for part in parts if part.stage == EVENT_LOOP}
+    lags_ns = {
+        node.where: node.span.number(LAG) * 1000
+        for node in nodes
+        if LAG in node.span.attributes and not node.derived
+    }
+    for where, lag_ns in sorted(lags_ns.items()):
+        if where in hosts and lag_ns >= LAG_SHARE_MIN * request.duration_ns:
+            yield f"the event loop of {where} was late by {format_duration(lag_ns)} at the time"
+
+
+def _slow_links(nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str]:
+    """Report a slow network if the request has waited for peers without a span of their own."""
+    hosts = {part.where for part in parts if part.stage in ("read_index", "ack_wait")}
+    delays_us = {node.where: node.span.number(NETWORK_DELAY) for node in nodes if node.is_operation}
+    for where, delay_us in sorted(delays_us.items()):
+        if where in hosts and delay_us:
+            delay = format_duration(delay_us * 1000)
+            yield f"heartbeats from {where} to a majority spent {delay} on the network at the time"
+
+
 def _stalls(related: Iterable[Span], parts: Sequence[Part]) -> Iterator[str]:
     hosts = {part.where for part in parts if part.stage in _DISK_STAGES}
     found: dict[str, list[int]] = defaultdict(list)
@@ -186,7 +214,7 @@ def _batches(nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str]:
 
 
 def _forwards(nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str]:
-    if any(part.stage in ("forward", "network") for part in parts):
+    if any(part.stage in ("forward", "transit") for part in parts):
         hops = [(node.span.node, node.where) for node in nodes if node.stage == "forward"]
         yield from dict.fromkeys(f"{by} forwarded it" + (f" to {to}" if to != by else "") for by, to in hops)
 

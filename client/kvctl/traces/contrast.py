@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from kvctl.cli.format import size_text
+from kvctl.traces.request import HAS_FAILED
 from kvctl.traces.store import TraceStore
 
 DIFFERENCE_MIN = 0.15
@@ -19,7 +20,8 @@ _TRAITS = """
         max(try_cast(attributes ->> '$."kvnode.request.size"' as bigint)) as size
       from spans where kind = 'server' group by trace_id
     ), described as (
-      select ({selection}) as selected, operation, consistency, node, shard::varchar as shard, error, user,
+      select ({selection}) as selected, operation, consistency, node, shard::varchar as shard, user,
+        if({has_failed}, error, '') as error,
         -- Sizes are grouped by powers of four.
         floor(log2(greatest(size, 64)) / 2)::integer::varchar || if(size is null, null, '') as size
       from requests left join recorded using (trace_id) where {population}
@@ -58,7 +60,9 @@ def distinguishing_traits(
     if not selected or not others:
         return []
     traits = []
-    for row in store.query(_TRAITS.format(selection=selection, population=population), parameters):
+    for row in store.query(
+        _TRAITS.format(selection=selection, population=population, has_failed=HAS_FAILED), parameters
+    ):
         share = row["inside"] / selected
         share_of_others = row["outside"] / others
         pooled = (row["inside"] + row["outside"]) / (selected + others)

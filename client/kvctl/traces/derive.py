@@ -1,8 +1,11 @@
 """Adds tree nodes for work that has no span of its own but can be inferred from other spans.
 
-There are four kinds:
+There are five kinds:
 
-- Network time: a call's duration minus the remote side's duration, which needs no synchronised clocks.
+- Transit: a call's duration minus the remote side's duration, which needs no synchronised clocks. Nothing has
+  measured this remainder, so it is named after the network or an event loop only if their own measurements
+  account for most of it.
+- The wait in the client, which the client has reported to a node.
 - The fsync within a WAL write.
 - The work of the follower that a quorum waited for.
 - The rest of the batch that an operation waited for.
@@ -16,7 +19,11 @@ from kvctl.traces.node import Node
 from kvctl.traces.related import Related, is_client_batch
 
 _US = 1000
+TRANSIT = "transit"
 NETWORK = "network"
+EVENT_LOOP = "event_loop"
+NETWORK_DELAY = "kvnode.network.delay_us"
+LAG = "kvnode.event_loop.lag_us"
 BATCH = "batch"
 FSYNC = "fsync"
 
@@ -51,13 +58,24 @@ def derive(node: Node, related: Related) -> None:
     """Add derived nodes to `node` and its descendants. Their clocks must already be aligned."""
     for child in node.children:
         derive(child, related)
-    _add_network(node)
+    _add_transit(node)
     if node.stage == "wal_write":
         _add_fsync(node, related)
+    for write in node.children:
+        if write.stage == "wal_write":
+            _add_handover(write, node.span.number(LAG) * _US)
     appends = [child for child in node.children if child.stage == "append" and not child.derived]
     for quorum in node.children:
         if quorum.stage == "quorum" and (deciding := _deciding(quorum, appends)):
-            _add_follower(quorum, deciding)
+            _add_follower(quorum, deciding, node)
+
+
+def add_client_wait(root: Node) -> None:
+    """Extend a node's request by the time that it has waited in a client that has left no spans."""
+    wait_ns = int(min(root.span.number("kvnode.client.wait_us"), 10**9) * _US)
+    if wait_ns > 0:
+        root.start_ns -= wait_ns
+        _add(root, "client.queue", "", root.start_ns, root.start_ns + wait_ns)
 
 
 def _add(
@@ -76,13 +94,13 @@ def _add(
     return child
 
 
-def _add_network(node: Node) -> None:
-    """Add network time before and after a remote child, if `node` waited for nothing else."""
+def _add_transit(node: Node) -> None:
+    """Add the transit before and after a remote child, if `node` waited for nothing else."""
     inner = [child for child in node.children if not child.concurrent]
     if len(inner) == 1 and inner[0].span.process != node.span.process:
         remote = inner[0]
-        _add(node, NETWORK, remote.where, node.start_ns, remote.start_ns)
-        _add(node, NETWORK, remote.where, remote.end_ns, node.end_ns)
+        _add(node, TRANSIT, remote.where, node.start_ns, remote.start_ns)
+        _add(node, TRANSIT, remote.where, remote.end_ns, node.end_ns)
 
 
 def _add_fsync(write: Node, related: Related) -> None:
@@ -94,6 +112,23 @@ def _add_fsync(write: Node, related: Related) -> None:
     _add(write, FSYNC, write.where, write.end_ns - int(fsync_us * _US), write.end_ns)
 
 
+def _add_handover(write: Node, lag_ns: float) -> None:
+    """Add the time outside the WAL thread's own measurement, if the lag of the event loop accounts for it."""
+    outside_ns = write.duration_ns - int(write.span.number("kvnode.wal.write_us") * _US)
+    if lag_ns and "kvnode.wal.write_us" in write.span.attributes and outside_ns <= 2 * lag_ns:
+        _add(write, EVENT_LOOP, write.where, write.start_ns, write.start_ns + outside_ns)
+
+
+def _transit_of(append: Node, leader: Node, transit_ns: int) -> tuple[str, str]:
+    """Return the stage and the node to which an append's transit is attributed."""
+    measured_us, stage, where = max(
+        (append.span.number(NETWORK_DELAY), NETWORK, append.where),
+        (append.span.number(LAG), EVENT_LOOP, append.where),
+        (leader.span.number(LAG), EVENT_LOOP, leader.where),
+    )
+    return (stage, where) if 2 * measured_us * _US >= transit_ns else (TRANSIT, append.where)
+
+
 def _deciding(quorum: Node, appends: list[Node]) -> Node | None:
     """Return the append whose response completed the quorum."""
     name = quorum.span.attributes.get("kvnode.quorum.node")
@@ -102,22 +137,25 @@ def _deciding(quorum: Node, appends: list[Node]) -> Node | None:
     return max(named or counted, key=lambda append: append.end_ns, default=None)
 
 
-def _add_follower(quorum: Node, append: Node) -> None:
-    """Add the follower's work under `quorum`: network, WAL queue, WAL write, and network again."""
+def _add_follower(quorum: Node, append: Node, leader: Node) -> None:
+    """Add the follower's work under `quorum`: transit, WAL queue, WAL write, and transit again."""
     follower = _add(quorum, "append", append.where, append.start_ns, append.end_ns, append)
-    if follower is None or "kvnode.append.network_us" not in append.span.attributes:
+    if follower is None or "kvnode.append.transit_us" not in append.span.attributes:
         return
-    network_ns, queue_ns, write_ns, fsync_ns = (
+    transit_ns, queue_ns, write_ns, fsync_ns = (
         int(append.span.number(f"kvnode.append.{name}_us") * _US)
-        for name in ("network", "wal_queue", "wal_write", "fsync")
+        for name in ("transit", "wal_queue", "wal_write", "fsync")
     )
-    arrived_ns = append.start_ns + network_ns // 2
-    answered_ns = append.end_ns - network_ns // 2
+    arrived_ns = append.start_ns + transit_ns // 2
+    answered_ns = append.end_ns - transit_ns // 2
     begun_ns = answered_ns - write_ns
-    _add(follower, NETWORK, append.where, append.start_ns, arrived_ns)
+    transit = _transit_of(append, leader, transit_ns)
+    _add(follower, *transit, append.start_ns, arrived_ns)
+    if 2 * append.span.number(LAG) * _US >= begun_ns - queue_ns - arrived_ns:
+        _add(follower, EVENT_LOOP, append.where, arrived_ns, begun_ns - queue_ns)
     wait = "write_throttle" if append.span.attributes.get("kvnode.append.was_throttled") else "wal_queue"
     _add(follower, wait, append.where, begun_ns - queue_ns, begun_ns)
     write = _add(follower, "wal_write", append.where, begun_ns, answered_ns)
     if write is not None:
         _add(write, FSYNC, append.where, answered_ns - fsync_ns, answered_ns)
-    _add(follower, NETWORK, append.where, answered_ns, append.end_ns)
+    _add(follower, *transit, answered_ns, append.end_ns)

@@ -11,8 +11,9 @@ from dataclasses import dataclass, field
 
 from kvctl.traces.causes import causes_of
 from kvctl.traces.critical_path import Part, Step, by_part, critical_path
-from kvctl.traces.format import describe_wait, format_duration, format_part_of, join_names
+from kvctl.traces.format import describe_wait, format_duration, format_part_of
 from kvctl.traces.node import Node
+from kvctl.traces.span import CONTENTION
 from kvctl.traces.tree import Trace, serving_operation
 
 SHARES_MAX = 3
@@ -35,6 +36,8 @@ class Typical:
     duration_ns: float
     stages_ns: Mapping[str, float] = field(default_factory=dict)
     """The median time on the critical path by stage, summed over all nodes."""
+    has_all_stages: bool = True
+    """False if the median of a stage that `stages_ns` lacks is unknown, and not 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +86,8 @@ class Explanation:
         took = format_duration(self.duration_ns) + (f" on {self.node}" if self.node else "")
         usual = _usually(self.typical_ns)
         if self.error:
-            return f"{name} failed with {self.error} after {took}{usual}"
+            verb = "ended" if self.error in CONTENTION else "failed"
+            return f"{name} {verb} with {self.error} after {took}{usual}"
         return f"{name} took {took}, as usual" if self.is_usual else f"{name} took {took}{usual}"
 
     def _parts(self) -> str:
@@ -108,7 +112,7 @@ def explain(trace: Trace, request: Node, typical: Typical | None = None) -> Expl
     return Explanation(
         trace.trace_id,
         request.span.operation or request.span.name.removeprefix("kvnode."),
-        request.span.node,
+        "" if request.duration_ns > request.span.duration_ns else request.span.node,
         request.duration_ns,
         typical.duration_ns if typical else None,
         next((span.error for span in spans if span.error), ""),
@@ -129,12 +133,16 @@ def _shares(steps: Sequence[Step], request: Node, typical: Typical | None) -> tu
         if chosen and (enough or len(chosen) == SHARES_MAX or excess[part] < SHARE_MIN * whole):
             break
         chosen.append(part)
+    others = [part for part in parts if part not in chosen]
+    if others and [part.stage for part in chosen] == ["client.queue"]:
+        # The earlier requests have probably waited for the same thing as this one did after it was sent.
+        chosen.append(min(others, key=lambda part: (-parts[part], part)))
     phases = _phases(request)
     return tuple(
         Share(
             part,
             parts[part],
-            typical.stages_ns.get(part.stage, 0.0) if typical else None,
+            typical.stages_ns.get(part.stage, 0.0 if typical.has_all_stages else None) if typical else None,
             _describe_part(part, steps, phases),
         )
         for part in chosen
@@ -146,7 +154,7 @@ def _describe_part(part: Part, steps: Iterable[Step], phases: Mapping[int, str])
     ends = sorted({node.span.node or "the client" for node in nodes})
     phase = {phases.get(id(node), "") for node in nodes}
     suffix = f" ({phase.pop()})" if len(phase) == 1 and phase != {""} else ""
-    return describe_wait(part.stage, part.where, join_names(ends)) + suffix
+    return describe_wait(part.stage, part.where, ends[0] if len(ends) == 1 else "") + suffix
 
 
 def _phases(request: Node) -> dict[int, str]:

@@ -11,11 +11,13 @@ WAIT_DESCRIPTIONS = {
     "application": "in the application",
     "client": "in the client",
     "client.discover": "discovering the cluster topology",
-    "client.queue": "waiting in the client for a free slot",
+    "client.queue": "waiting in the client behind its earlier requests",
     "client.call": "in an RPC with no server span",
     "client.resume": "waiting for the busy client to resume the caller",
     "client.backoff": "backing off before a retry",
+    "transit": "in transit between {near_end} and {where} (network or CPU, not measured)",
     "network": "on the network between {near_end} and {where}",
+    "event_loop": "waiting for the CPU or the busy event loop of {where}",
     "batch": "waiting for other operations of its batch on {where}",
     "server": "on {where}, outside any stage",
     "admission": "being admitted by {where}",
@@ -54,9 +56,9 @@ WAIT_DESCRIPTIONS = {
 
 
 def describe_wait(stage: str, where: str, near_end: str = "") -> str:
-    """Describe what a request was doing in `stage`. For "network", `near_end` names the calling side."""
-    if stage == "network" and not near_end:
-        return f"on the network to or from {where}"
+    """Describe what a request was doing in `stage`. Between two processes, `near_end` names the caller."""
+    if stage in ("network", "transit") and (not near_end or " and " in where):
+        return WAIT_DESCRIPTIONS[stage].replace("between {near_end} and", "to or from").format(where=where)
     return WAIT_DESCRIPTIONS.get(stage, "in {stage} on {where}").format(
         stage=stage, where=where or "a node", near_end=near_end
     )

@@ -12,6 +12,7 @@ from kvctl.cli.errors import CliError
 
 if TYPE_CHECKING:
     from kvapi.v1 import observability_pb2
+    from kvctl.history import ClusterHistory
     from kvctl.remote.admin import Admin
     from kvctl.traces.store import TraceStore
 
@@ -111,6 +112,17 @@ class Snapshot:
     nodes: dict[str, NodeLatency] = field(default_factory=dict)
     unreachable: dict[str, str] = field(default_factory=dict)
     """The error message of each node that did not respond."""
+    is_of_period: bool = False
+    """True if the histograms come from the histories, and not from the nodes' counts since their starts."""
+
+    @classmethod
+    def of_history(cls, history: ClusterHistory) -> Snapshot:
+        """Return the sums of a history that was read with its series. It has no incarnations."""
+        nodes = {
+            name: NodeLatency(0, total.to_ms, total.from_ms, series_from_pb(total))
+            for name, total in history.totals.items()
+        }
+        return cls(nodes, dict(history.unreachable), is_of_period=True)
 
     def since(self, earlier: Snapshot) -> Snapshot:
         """Return the counts added after `earlier`."""

@@ -17,7 +17,7 @@ class Node:
     stage: str
     """A stage such as "wal_write", "client" or "server" for a whole operation, or "application"."""
     where: str
-    """The cluster node that did the work, the remote end for "network", or empty for the client."""
+    """The cluster node that did the work, the remote end for "transit", or empty for the client."""
     start_ns: int
     end_ns: int
     derived: bool = False

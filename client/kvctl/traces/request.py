@@ -8,9 +8,12 @@ from dataclasses import dataclass
 from kvctl.traces.critical_path import Part
 from kvctl.traces.node import Node
 from kvctl.traces.related import is_background
+from kvctl.traces.span import CONTENTION
 from kvctl.traces.tree import Trace, serving_operation
 
 ATTEMPTS_MAX = 1_000_000
+HAS_FAILED = f"error not in {('', *CONTENTION)}"
+"""`Request.has_failed` in SQL."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +43,11 @@ class Request:
     """The longest part of the critical path, which took `worst_ns` on `worst_node`."""
     worst_node: str
     worst_ns: int
+
+    @property
+    def has_failed(self) -> bool:
+        """True if the request ended with an error other than those of contention."""
+        return self.error not in ("", *CONTENTION)
 
 
 def describe(trace: Trace, node: Node, parts: Mapping[Part, int]) -> Request:

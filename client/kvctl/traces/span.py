@@ -15,6 +15,8 @@ from typing import Any
 
 KINDS = ("unspecified", "internal", "server", "client", "producer", "consumer")
 """Span kinds, indexed by their OTLP enum value."""
+CONTENTION = ("CONFLICT", "WOULD_BLOCK")
+"""The outcomes with which a node makes a request queue for its key or start again. They are no failures."""
 SHARD_MAX = (1 << 31) - 1
 TIME_NS_MAX = (1 << 63) - 1
 _SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")

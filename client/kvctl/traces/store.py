@@ -13,11 +13,12 @@ from __future__ import annotations
 import itertools
 import json
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from operator import attrgetter
 from typing import Any, Self
 
 from kvctl.cli.errors import CliError, ExitCode, usage
+from kvctl.cli.time_args import Bounds
 from kvctl.traces.critical_path import by_part, critical_path
 from kvctl.traces.diff import Kind, Samples
 from kvctl.traces.explain import Explanation, Typical, explain
@@ -32,6 +33,8 @@ TYPICAL_COUNT_MIN = 5
 """The minimum number of requests from which a typical latency is computed."""
 UNBIASED = "sampled_by not in ('slow', 'failed')"
 """The condition for requests that were not traced because of their duration or outcome."""
+Baseline = Mapping[tuple[str, str], Typical]
+"""The medians of all requests that the nodes have served, by operation and consistency."""
 
 _COLUMNS = {
     "spans": """trace_id VARCHAR, span_id VARCHAR, parent_id VARCHAR, name VARCHAR, kind VARCHAR,
@@ -70,7 +73,11 @@ class TraceStore:
             key = ", primary key (trace_id, span_id)" if table == "spans" else ""
             self._database.execute(f"create table {table} ({columns}{key})")
         self._database.execute(_WAITS)
-        self._analysed = True
+        self.baseline: Baseline | None = None
+        """It must be set if spans come from running nodes, whose selection is no random sample."""
+        self._has_analysis = False
+        self._unanalysed: set[str] = set()
+        """The ids of the traces that have got spans since the last analysis."""
         self._related_index: Related | None = None
 
     def __enter__(self) -> Self:
@@ -85,9 +92,16 @@ class TraceStore:
         rows = (_row(span) for span in spans)
         while chunk := list(itertools.islice(rows, CHUNK)):
             self._insert("spans", list({row[:2]: row for row in chunk}.values()))
-        self._analysed = False
-        self._related_index = None
+            self._unanalysed.update(row[0] for row in chunk)
+            self._related_index = None
         return self.span_count() - before
+
+    def keep_only(self, bounds: Bounds) -> None:
+        """Remove the traces that lie outside a period. Call this before the first query."""
+        within = f"end_ns // 1000000 >= {bounds.from_ms} and start_ns // 1000000 < {bounds.to_ms or 2**62}"
+        self._database.execute(
+            f"delete from spans where trace_id not in (select trace_id from spans where {within})"
+        )
 
     def requests(
         self, where: str = "", parameters: Sequence[Any] = (), limit: int | None = None
@@ -141,18 +155,22 @@ class TraceStore:
             )
         return build(self.spans("where trace_id = ?", found[0]), self._related())
 
-    def traces(self) -> Iterator[Trace]:
-        """Yield all traces in order of their ids."""
+    def traces(self, where: str = "true", parameters: Sequence[Any] = ()) -> Iterator[Trace]:
+        """Yield the traces in order of their ids. `where` is a condition on `trace_id`."""
         related = self._related()
-        for _, spans in itertools.groupby(self.spans("order by trace_id"), key=lambda span: span.trace_id):
+        ordered = self.spans(f"where {where} order by trace_id", parameters)
+        for _, spans in itertools.groupby(ordered, key=lambda span: span.trace_id):
             yield build(spans, related)
 
     def typical(self, operation: str, consistency: str, by_client: bool = True) -> Typical | None:
         """Return the median latency for a kind of request, or None if there are too few requests.
 
-        Randomly sampled requests are preferred. Requests that were traced for being slow never count, or an
-        incident would be described as usual.
+        Without a `baseline`, randomly sampled requests are preferred. Requests that were traced for being
+        slow never count, or an incident would be described as usual.
         """
+        if self.baseline is not None and not by_client:
+            # A batch has no consistency of its own, but its row has that of an operation.
+            return self.baseline.get((operation, consistency)) or self.baseline.get((operation, ""))
         self.analyse()
         kind = "operation = ? and consistency = ? and by_client = ?"
         parameters = [operation, consistency, by_client]
@@ -256,12 +274,17 @@ class TraceStore:
         return self._related_index
 
     def analyse(self) -> None:
-        """Rebuild `requests` and `steps` if spans were added. Queries call this automatically."""
-        if self._analysed:
+        """Update `requests` and `steps` for the traces with new spans. Queries call this automatically."""
+        if not self._unanalysed:
             return
+        changed = "true"
+        parameters = []
+        if self._has_analysis:
+            changed = "trace_id in (select unnest(from_json(?, '[\"VARCHAR\"]')))"
+            parameters = [json.dumps(list(self._unanalysed))]
         for table in ("requests", "steps"):
-            self._database.execute(f"delete from {table}")
-        traces = self.traces()
+            self._database.execute(f"delete from {table} where {changed}", parameters)
+        traces = self.traces(changed, parameters)
         while chunk := list(itertools.islice(traces, CHUNK // 10)):
             requests = []
             steps = []
@@ -272,7 +295,8 @@ class TraceStore:
                     steps += [(trace.trace_id, node.span.span_id, *part, ns) for part, ns in parts.items()]
             self._insert("requests", requests)
             self._insert("steps", steps)
-        self._analysed = True
+        self._has_analysis = True
+        self._unanalysed.clear()
 
 
 def _row(span: Span) -> tuple[Any, ...]:

@@ -119,7 +119,10 @@ class MethodAuthorizer:
                 )
             if _lists_lease_keys(request):
                 raise Unavailable(f"{caller} has lost read permissions since this request began; repeat it")
-        if type(request) is observability_pb2.ActivityRequest and caller.permissions != before.permissions:
+        is_filtered = isinstance(
+            request, (observability_pb2.ActivityRequest, observability_pb2.HistoryRequest)
+        )
+        if is_filtered and caller.permissions != before.permissions:
             # The handler selects the keys and users by the earlier permissions.
             raise Unavailable(f"the permissions of {caller} have changed since this request began; repeat it")
         return caller

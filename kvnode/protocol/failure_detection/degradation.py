@@ -150,11 +150,19 @@ class Degradation:
         """The reason why this node is degraded, or None."""
         self.report = DelayReport()
         """The report that heartbeats carry to the peers."""
+        self.round_trips: dict[NodeName, Seconds] = {}
+        """The recent average round trip to each peer that responds."""
+        self.network_delays: dict[NodeName, Seconds] = {}
+        """The part of each round trip that the event loops at its two ends do not explain."""
+        self._majority_delay: Seconds = 0.0
+        self.lost_heartbeats: dict[NodeName, int] = {}
+        """The heartbeats to each peer that have timed out. The history reads and clears them."""
 
     def set_peers(self, peers: Iterable[NodeName]) -> None:
         """Add the links of new members, and forget removed members."""
         self._links = {name: self._links.get(name) or _Samples() for name in peers}
         self._reports = {name: report for name, report in self._reports.items() if name in self._links}
+        self.lost_heartbeats = {name: n for name, n in self.lost_heartbeats.items() if name in self._links}
 
     # ---- samples -------------------------------------------------------------------------------------------
 
@@ -172,6 +180,11 @@ class Degradation:
         """Record the round trip of a heartbeat. A lost packet delays few of a busy link's many heartbeats."""
         self._links[peer].add_by_duration(took)
 
+    def on_heartbeat_lost(self, peer: NodeName) -> None:
+        """Record that a heartbeat has got no response. A peer that has never responded may be starting."""
+        if peer in self._reports:
+            self.lost_heartbeats[peer] = self.lost_heartbeats.get(peer, 0) + 1
+
     def on_report(self, peer: NodeName, report: DelayReport, now: Seconds) -> None:
         """Record a peer's report."""
         self._reports[peer] = (report, now)
@@ -183,6 +196,14 @@ class Degradation:
         if node == self._me:
             return self.report
         return self._reports[node][0] if node in self._reports else DelayReport()
+
+    def delays_of(self, node: NodeName) -> tuple[Seconds, Seconds]:
+        """Return the recent lag of a node's event loop, and the network's part of a round trip to it.
+
+        For this node, the round trip is that to a majority.
+        """
+        network = self._majority_delay if node == self._me else self.network_delays.get(node, 0.0)
+        return delay_in(self.report_of(node), Cause.EVENT_LOOP), network
 
     @property
     def wants_round_trips(self) -> bool:
@@ -212,12 +233,15 @@ class Degradation:
         disk = self._disk.end_interval(now, disk_wait) or Delay()
         links = {name: delay for name, samples in self._links.items() if (delay := samples.end_interval(now))}
         own_links = {name: delay.without(self._lag_of(name)) for name, delay in links.items()}
+        self.round_trips = {name: delay.mean for name, delay in links.items()}
+        self.network_delays = {name: delay.without(lag).mean for name, delay in own_links.items()}
         measured = {Cause.EVENT_LOOP: lag, Cause.DISK: disk, Cause.NETWORK: _to_majority(links, others)}
         unexplained = {
             Cause.EVENT_LOOP: self._pauses.end_interval(now) or Delay(),
             Cause.DISK: disk.without(self._lag.end_interval(now) or Delay()),
             Cause.NETWORK: _to_majority(own_links, others).without(lag),
         }
+        self._majority_delay = unexplained[Cause.NETWORK].mean
         reports = {name: report for name, (report, at) in self._reports.items() if now - at <= REPORT_AGE_MAX}
         for cause, delay in measured.items():
             threshold = self._thresholds[cause] or inf

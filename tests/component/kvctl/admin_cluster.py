@@ -29,6 +29,7 @@ class AdminNode(FakeNode):
         """Names of RPCs that fail with UNAVAILABLE. Each entry fails one call."""
         self.trace_lines: list[str] = []
         self.latency = observability_pb2.LatencyResponse(node=name, incarnation=1)
+        self.history = observability_pb2.HistoryResponse(node=name, step_ms=5000)
         self.metrics = "# EOF\n"
         self.availability = cluster_pb2.AvailabilityResponse(node=name)
         self.refuses_availability = False
@@ -130,6 +131,9 @@ class AdminNode(FakeNode):
     async def Traces(self, request: observability_pb2.TracesRequest, context: Any) -> Any:
         answer = observability_pb2.TracesResponse(node=self.name, lines=self.trace_lines)
         return await self._serve("Traces", context, lambda: self.answer_or_fail("Traces", answer))
+
+    async def History(self, request: observability_pb2.HistoryRequest, context: Any) -> Any:
+        return await self._serve("History", context, lambda: self.answer_or_fail("History", self.history))
 
     async def Latency(self, request: observability_pb2.LatencyRequest, context: Any) -> Any:
         return await self._serve("Latency", context, lambda: self.answer_or_fail("Latency", self.latency))

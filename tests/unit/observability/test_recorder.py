@@ -11,12 +11,20 @@ import pytest
 from kvapi.v1 import kv_pb2
 from kvnode.codec.messages import AppendTiming
 from kvnode.config.settings import Tracing as Settings
-from kvnode.observability.recorder import LONG_POLL, SPANS_AFTER_S, SPANS_AT_ONCE, WINDOW
-from kvnode.observability.rpc import Headers, RpcInstrumentation, headers_of, make_current, trailers_of
+from kvnode.observability.recorder import SPANS_AFTER_S, SPANS_AT_ONCE, WINDOW
+from kvnode.observability.rpc import (
+    CLIENT_WAIT,
+    Headers,
+    RpcInstrumentation,
+    headers_of,
+    make_current,
+    trailers_of,
+)
 from kvnode.observability.span_context import CURRENT_SPAN, SAMPLED, root
 from kvnode.observability.spans import Spans
-from kvnode.observability.stages import FORWARD, REPLY, WAL_QUEUE, Timeline
+from kvnode.observability.stages import BATCH_OPS, FORWARD, REPLY, WAL_QUEUE, Timeline
 from kvnode.observability.telemetry import Telemetry
+from kvnode.observability.trace_selection import LONG_POLL, TRACES_PER_INTERVAL
 from kvnode.observability.tracing import Tracing
 
 STRONG = kv_pb2.CONSISTENCY_STRONG
@@ -188,7 +196,10 @@ def test_write_has_spans_for_its_stages_followers_and_wal_batch() -> None:
     timeline.record_proposal(times, shard, index)
     harness.recorder.end(timeline)
     spans = harness.spans()
-    *children, request, batch = spans
+    fsyncs = [span for span in spans if span["name"] == "fsync"]
+    *children, request, batch = (span for span in spans if span not in fsyncs)
+    assert [span["parentSpanId"] for span in fsyncs] == [span["spanId"] for span in children[-2:]]
+    assert round((int(fsyncs[0]["endTimeUnixNano"]) - int(fsyncs[0]["startTimeUnixNano"])) / 1e6) == 400
     assert (request["name"], batch["name"]) == ("Put", "kvnode.wal_batch")
     assert [span["name"] for span in children] == [
         *("admission", "wal_queue", "wal_write", "quorum", "apply", "reply"),
@@ -203,7 +214,7 @@ def test_write_has_spans_for_its_stages_followers_and_wal_batch() -> None:
         ("n2", True),
         ("n3", False),
     ]
-    assert appends[0]["kvnode.append.network_us"] == "400000"
+    assert appends[0]["kvnode.append.transit_us"] == "400000"
     stages = children[:6]
     assert stages[0]["startTimeUnixNano"] == request["startTimeUnixNano"]
     assert stages[-1]["endTimeUnixNano"] == request["endTimeUnixNano"]
@@ -353,7 +364,7 @@ def test_span_times_follow_wall_clock_steps_but_ignore_jitter() -> None:
     """Otherwise timestamps would be hours old after the machine resumes from suspend."""
     harness = Harness()
     wall_ns = [1_000_000_000_000]
-    spans = Spans(harness.tracing, harness.telemetry.times, tuple, lambda: wall_ns[0])
+    spans = Spans(harness.tracing, harness.telemetry.times, tuple, lambda _: (0, 0), lambda: wall_ns[0])
 
     def start_ns() -> int:
         spans.background("something", harness.now, harness.now, {})
@@ -376,3 +387,112 @@ def test_repeated_stage_counts_as_one_value_per_request() -> None:
         harness.recorder.end(timeline)
     histogram = harness.recorder.latency["put", STRONG, "lock_wait"]
     assert (histogram.count, histogram.min_us, histogram.max_us) == (2, 500_000, 500_000)
+
+
+# ---- the selection for the history ----
+
+
+def selecting(**settings: Any) -> Harness:
+    harness = Harness(**settings)
+    harness.telemetry.spans.selection.is_on = True
+    return harness
+
+
+def selected(harness: Harness) -> list[tuple[str, int]]:
+    """Return the reason and the milliseconds of each request that the history would keep, best first."""
+    harness.recorder.flush()
+    roots = [trace.stored_spans()[-1] for trace in harness.telemetry.spans.selection.take()]
+    harness.recorder.begin_interval()
+    return [
+        (root.attributes["kvnode.sampled_by"], round((root.end_ns - root.start_ns) / 1e6)) for root in roots
+    ]
+
+
+def test_history_keeps_the_slowest_of_many_sampled_requests_but_not_as_a_random_sample() -> None:
+    harness = selecting()
+    for seconds in (0.3, *[0.001] * 1000):
+        harness.request(seconds, sampled=True)
+    found = selected(harness)
+    assert (len(found), found[0]) == (TRACES_PER_INTERVAL, ("slow", 300))
+    assert ("sampled", 1) in found
+
+
+def test_history_keeps_the_slowest_and_each_failure_although_the_rate_limit_is_used_up() -> None:
+    harness = selecting(tail_samples_per_s_max=1)
+    harness.now += 60  # A token from a minute ahead uses up the limit until then.
+    assert harness.recorder.take_tail_sample()
+    harness.now -= 60
+    for _ in range(2):
+        for _ in range(100):
+            harness.request(0.2)
+            harness.request(0.002, "OVERLOADED", "RESOURCE_EXHAUSTED")
+        harness.request(0.9)
+        harness.request(0.001, "NO_LEADER", "UNAVAILABLE")
+        assert selected(harness) == [("slow", 900), ("failed", 2), ("failed", 1), ("slow", 200)]
+    assert harness.spans() == []
+
+
+def test_history_has_a_typical_request_of_a_quiet_node_unless_tracing_is_off() -> None:
+    for settings, expected in (({"sample_ratio": 1e-12}, 1), ({"tail_samples_per_s_max": 0}, 0)):
+        harness = selecting(**settings)
+        harness.request(0.002)
+        harness.request(0.002)
+        assert len(selected(harness)) == expected
+
+
+def test_one_users_slow_requests_do_not_displace_those_of_another() -> None:
+    harness = selecting(tail_samples_per_s_max=1000)
+    for user, seconds in [("shop", 0.2), *[("importer", 0.9)] * 100]:
+        timeline = harness.recorder.begin("put", STRONG, None)
+        timeline.user = user
+        harness.now += seconds
+        harness.recorder.end(timeline)
+    assert selected(harness)[:2] == [("slow", 900), ("slow", 200)]
+
+
+def test_queueing_for_a_key_is_no_failure() -> None:
+    harness = Harness()
+    harness.request(0.001, "CONFLICT", "ABORTED")
+    assert kept(harness) == []
+
+
+@pytest.mark.parametrize(
+    ("header", "wait_us"), [("400", "400000"), ("9" * 30, None), ("-1", None), ("x", None)]
+)
+def test_wait_in_the_client_makes_a_request_slow(header: str, wait_us: str | None) -> None:
+    harness = Harness()
+    timeline = harness.instrumentation.start("put", STRONG, headers_of([(CLIENT_WAIT, header)]), PEER)
+    harness.instrumentation.finish(timeline, None)
+    assert next((attributes(span)["kvnode.client.wait_us"] for span in harness.spans()[-1:]), None) == wait_us
+    assert (("put", STRONG, "client.queue") in harness.recorder.latency) == bool(wait_us)
+
+
+@pytest.mark.parametrize(
+    ("batch_parent", "item_parent"),
+    [("", ""), (NOT_SAMPLED, ""), (f"00-{TRACE}-{PARENT}-01", ""), ("", NOT_SAMPLED)],
+)
+def test_trace_of_a_batch_has_the_stages_of_its_last_operation_once(
+    batch_parent: str, item_parent: str
+) -> None:
+    harness = Harness()
+    batch = harness.instrumentation.start("batch", 0, Headers(batch_parent), PEER)
+    batch.enter(BATCH_OPS)
+    item = harness.instrumentation.start_batch_item("put", STRONG, batch, item_parent, 0)
+    item.enter(WAL_QUEUE)
+    harness.now += 0.5
+    for timeline in (item, batch):
+        harness.instrumentation.finish(timeline, None)
+    spans = harness.spans()
+    assert [span["name"] for span in spans if span["traceId"] == batch.own_span().trace_id].count(
+        WAL_QUEUE
+    ) == 1
+
+
+def test_wait_that_a_client_claims_does_not_displace_a_slow_request() -> None:
+    harness = selecting()
+    for seconds, wait_s in [*[(0.001, 99)] * 30, (0.4, 0)]:
+        timeline = harness.recorder.begin("put", STRONG, None)
+        timeline.client_wait_s = wait_s
+        harness.now += seconds
+        harness.recorder.end(timeline)
+    assert selected(harness)[0] == ("slow", 400)

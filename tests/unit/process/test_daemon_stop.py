@@ -31,6 +31,7 @@ def make_process(drain: Any = done, stop: Any = done) -> Process:
         stop=lambda within: stop(),
         core=SimpleNamespace(telemetry=SimpleNamespace(recorder=recorder)),
     )
+    process._history = SimpleNamespace(stop=lambda within: done())
     process._tracing = SimpleNamespace(shutdown=lambda within: None)
     return process  # type: ignore[no-any-return]
 

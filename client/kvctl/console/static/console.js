@@ -45,7 +45,7 @@ if (new URLSearchParams(location.search).has("refresh")) {
 
 const charts = new Map();
 const CHART_HEIGHT = 132;
-const SPAN_S_MIN = 60;
+const SELECTED_S_MIN = 10;
 
 /** Resolve a colour of the style sheet. A canvas does not understand var() and light-dark(). */
 function colour(name) {
@@ -56,42 +56,64 @@ function colour(name) {
   return resolved;
 }
 
+const iso = (seconds) => new Date(seconds * 1000).toISOString().slice(0, 19).replace("T", " ");
+
+/** Open the page again with the period that the user has dragged across. */
+function openPeriod(chart, url) {
+  const { left, width } = chart.select;
+  if (width < 3) return;
+  const [from, to] = [left, left + width].map((position) => chart.posToVal(position, "x"));
+  const target = new URL(url, location.href);
+  target.searchParams.set("since", iso(from));
+  target.searchParams.set("until", iso(Math.max(to + 1, from + SELECTED_S_MIN)));
+  location.assign(target);
+}
+
+/** Return the positions of the values without a neighbour, which a line alone would not show. */
+function isolated(chart, series) {
+  const values = chart.data[series];
+  return [...values.keys()].filter((at) => values[at] != null && values[at - 1] == null && values[at + 1] == null);
+}
+
 function createChart(element, { labels, unit }) {
   const axis = { stroke: colour("muted"), font: "11px system-ui, sans-serif", ticks: { show: false } };
-  const clock = (seconds) => new Date(seconds * 1000).toISOString().slice(11, 19);
-  const strokes = [colour(labels[0] === "errors" ? "bad" : "accent"), colour("muted")];
+  const tick = (step) => (seconds) => iso(seconds).slice(...(step >= 21600 ? [5, 16] : [11, step >= 60 ? 16 : 19]));
+  const strokes = [labels[0] === "errors" ? "bad" : "accent", "muted", "warning", "good"].map(colour);
   const number = (value) => value.toLocaleString("en", { maximumSignificantDigits: 3 });
+  const compact = (value) => value.toLocaleString("en", { notation: value >= 1000 ? "compact" : "standard", maximumSignificantDigits: 3 });
   const options = {
     width: element.clientWidth,
     height: CHART_HEIGHT,
     padding: [8, 22, 0, 0],
-    cursor: { drag: { x: false }, y: false, sync: { key: "traffic" } },
+    tzDate: (seconds) => uPlot.tzDate(new Date(seconds * 1000), "Etc/UTC"),
+    cursor: { drag: { setScale: false }, y: false, sync: { key: "history", filters: { pub: (type) => type === "mousemove" } } },
+    hooks: { setSelect: [(chart) => openPeriod(chart, element.dataset.url)] },
     scales: {
-      x: { range: (_, first, last) => [Math.min(first ?? Infinity, (last ??= Date.now() / 1000) - SPAN_S_MIN), last] },
+      x: { range: () => JSON.parse(element.dataset.chart).range },
       y: { range: (_, __, highest) => [0, Math.max(1, (highest ?? 0) * 1.15)] },
     },
     axes: [
-      { ...axis, size: 24, space: 80, grid: { show: false }, values: (_, ticks) => ticks.map(clock) },
-      { ...axis, size: 46, space: 28, grid: { stroke: colour("line"), width: 1 } },
+      { ...axis, size: 24, space: 64, grid: { show: false }, values: (_, ticks, __, ___, step) => ticks.map(tick(step)) },
+      { ...axis, size: 46, space: 28, grid: { stroke: colour("line"), width: 1 }, values: (_, ticks) => ticks.map(compact) },
     ],
     series: [
-      { label: "time", value: (_, seconds) => (seconds == null ? "" : clock(seconds)) },
+      { label: "time", value: (_, seconds) => (seconds == null ? "" : iso(seconds).slice(5)) },
       ...labels.map((label, position) => ({
         label,
-        stroke: strokes[position],
+        stroke: strokes[position % strokes.length],
         fill: position ? undefined : strokes[0].replace("rgb", "rgba").replace(")", ", 0.1)"),
         width: position ? 1 : 2,
-        points: { show: false },
+        points: { show: false, filter: isolated, size: 4 },
         value: (_, value) => (value == null ? "" : number(value) + unit),
       })),
     ],
   };
-  return new uPlot(options, [[], ...labels.map(() => [])], element);
+  return Object.assign(new uPlot(options, [[], ...labels.map(() => [])], element), { labels: String(labels) });
 }
 
 function drawCharts({ again = false } = {}) {
   for (const [element, chart] of charts) {
-    if (again || !element.isConnected) {
+    if (again || !element.isConnected || chart.labels !== String(JSON.parse(element.dataset.chart).labels)) {
       chart.destroy();
       charts.delete(element);
     }

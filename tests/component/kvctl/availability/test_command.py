@@ -85,7 +85,7 @@ def test_availability_draws_timeline_for_system_nodes_and_shards(run: Run, histo
     assert drawn["n2"].count("█") == pytest.approx(12, abs=2)
     assert drawn["n2"].index("█") == pytest.approx(24, abs=2)
     assert drawn["shard 0"].startswith("┿━")
-    assert {"█", "░"} <= set(drawn["shard 0"])
+    assert set(drawn["shard 0"]) == {"━", "┿", "█"}
     axis = next(line for line in lines[1:] if line.strip().startswith("2023-"))
     assert axis.split() == ["2023-11-14T22:13:20.300Z", "2023-11-14T22:14:20.000Z"]
     assert "█ failed" in lines[lines.index(axis) + 1]
@@ -163,9 +163,9 @@ def test_availability_lists_outages_with_their_reasons(run: Run, history: World)
     out = run("availability", "--outages").out
     rows = table(out, "AFFECTED")
     assert sorted(row[0] for row in rows[:5]) == ["n2", "shard", "shard", "shard", "shard"]
-    assert [row[:2] for row in rows if "planned" in row] == [rows[5][:2]] == [["shard", "0"]]
+    assert len(rows) == 5
     assert "n2 failed, n1 was elected" in out
-    assert "n1 transferred leadership to n2" in out
+    assert "transferred leadership" not in out
 
 
 def test_availability_warns_of_missing_node_record(run: Run, cluster: AdminCluster, history: World) -> None:

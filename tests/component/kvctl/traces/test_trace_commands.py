@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.component.kvctl.admin_cluster import AdminCluster
+from tests.support.histories import interval_at
 from tests.support.kvctl_runner import Run
 from tests.support.synthetic_traces import (
     TRACE,
@@ -81,10 +82,32 @@ def test_list_applies_filters(run: Run, file: str) -> None:
     assert "matches the filter" in run("trace", "critical-path", file, "--operation", "get").err
 
 
-def test_list_without_spans_explains_sampling(run: Run, cluster: AdminCluster) -> None:
-    """Failed requests are always traced, so an empty list means that none failed."""
-    assert run("trace", "list", "--errors").err.startswith("no failed requests found: nodes keep")
-    assert "tracing.sample_ratio" in run("trace", "list").err
+def test_list_without_spans_names_its_period(run: Run, cluster: AdminCluster) -> None:
+    assert run("trace", "list", "--errors").err.startswith("no failed requests found")
+    assert "last hour, unless --since" in run("trace", "list").err
+
+
+def test_period_selects_the_requests_of_files(run: Run, file: str) -> None:
+    period = ("--since", "2023-11-14T22:13:20.100", "--until", "2023-11-14T22:13:20.200", "-o", "json")
+    assert (
+        run("trace", "list", file, *period).json["total"]
+        == run("latency", file, *period).json["requests"]
+        == 10
+    )
+
+
+def test_latency_events_and_report_of_a_period_name_its_causes(run: Run, cluster: AdminCluster) -> None:
+    interval = interval_at(-10 * 365 * 86_400, ms=400)
+    times = {"from_ms": interval.from_ms, "to_ms": interval.to_ms}
+    interval.episodes.add(cause="EPISODE_CAUSE_CONTENTION", description="a hot key", subject="stock", **times)
+    cluster.nodes["n2"].history.intervals.append(interval)
+    cluster.nodes["n3"].failing_rpcs.append("History")
+    result = run("latency", "--since", "2017-01-01")
+    assert "the history of n3 is missing" in result.err
+    assert all(words in result.out for words in ("400 ms", "for 5.0 s, n2 had a hot key: key 'stock'"))
+    assert [each["subject"] for each in run("events", "-o", "json").json["episodes"]] == ["stock"]
+    assert "hot key" not in run("events", "--since", "1h").out
+    assert "n2 had a hot key" in run("report", "--since", "2017-01-01", "-o", "-").out
 
 
 @pytest.mark.parametrize("command", ["list", "explain", "critical-path"])
@@ -162,7 +185,7 @@ def test_explain_by_id_and_by_slowest_agree(run: Run, file: str) -> None:
 def test_critical_path_of_one_trace_sums_to_its_duration(run: Run, file: str) -> None:
     answer = run("trace", "critical-path", "4bf9", file, "-o", "json").json
     assert sum(step["self_ms"] for step in answer["steps"]) == pytest.approx(answer["duration_ms"])
-    assert [step["stage"] for step in answer["steps"]][:3] == ["client.queue", "network", "admission"]
+    assert [step["stage"] for step in answer["steps"]][:3] == ["client.queue", "transit", "admission"]
     assert "waiting for fsync on n2" in run("trace", "critical-path", "4bf9", file).out
 
 

@@ -19,6 +19,7 @@ from kvnode.codec.messages import GetRequest
 from kvnode.errors import CompareFailed, Conflict, InvalidRequest, Unavailable
 from kvnode.etcd.services import METHODS as ETCD_METHODS
 from kvnode.observability.activity import SAMPLED_FOR_S, Activity
+from kvnode.protocol.two_phase_commit.locks import Interval
 from kvnode.security.principal import ALL, ANONYMOUS, Permissions, Principal
 from tests.support.in_memory_cluster import InMemoryCluster, on_in_memory_cluster
 from tests.support.keyspaces import put_op, range_op
@@ -234,6 +235,14 @@ async def test_hidden_keys_and_users_leave_no_trace_in_a_response(harness: TwoPh
         await serve(harness.kv, request, user="ada")
     activity.on_lock_wait(b"shop", "shop")
     assert report(activity, SHOP, 1_000.0) == before
+
+
+@simulated
+async def test_prefix_of_a_waiting_range_is_no_contended_key(harness: TwoPhaseHarness) -> None:
+    activity = started(harness)
+    activity.on_lock_wait(Interval(b"shop/", b"shop0"), "shop")
+    activity.on_lock_wait(b"shop/a", "shop")
+    assert activity.contended_keys.take() == ("shop/a", 1, 1)
 
 
 @simulated

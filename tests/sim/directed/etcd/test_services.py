@@ -15,7 +15,7 @@ from kvclient import AsyncClient
 from kvnode import limits
 from kvnode.etcd.handlers import Handlers
 from kvnode.etcd.session import REQUIRE_LEADER, member_id
-from kvnode.observability.recorder import LONG_POLL
+from kvnode.observability.trace_selection import LONG_POLL
 from kvnode.security import rbac
 from kvnode.types import STRONG
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster

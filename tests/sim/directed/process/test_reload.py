@@ -61,6 +61,8 @@ async def test_reload_applies_every_reloadable_setting(nodes: InMemoryCluster) -
             "head_sample_base_rate_max": 9,
             "tail_samples_per_s_max": 77,
         },
+        history={"size_bytes_max": 1 << 24},
+        health={"slow_disk_ms": 7, "slow_event_loop_ms": 8, "slow_network_ms": 9},
     )
     applied, waiting = reload.apply(target, wanted)
     assert {change.setting for change in applied} == set(reload.RELOADABLE)
@@ -69,6 +71,7 @@ async def test_reload_applies_every_reloadable_setting(nodes: InMemoryCluster) -
     assert (node.storage.flusher.memtable_size_bytes, node.storage.flusher.interval) == (1 << 20, 7.0)
     assert node.core.telemetry.tracing.settings.sample_ratio == 0.5
     assert logging.getLogger().level == logging.ERROR
+    assert (node.config.history, node.config.health) == (wanted.history, wanted.health)
     assert reload.apply(target, wanted) == ([], [])
 
 

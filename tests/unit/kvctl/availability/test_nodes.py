@@ -449,3 +449,31 @@ def test_state_is_unknown_while_its_only_witness_is_about_to_fail() -> None:
     found = node(availability(answers), "n2")
     early, rest = found.observed
     assert (early.ms, rest.from_ms - early.to_ms, found.outages) == (10, 35, ())
+
+
+def test_simultaneous_verdicts_at_both_ends_of_a_partition_are_no_failures_of_the_majority() -> None:
+    """The times are those of a real partition of n3."""
+    world = World()
+    world.run(30_000)
+    answers = world.answers()
+    verdicts = [
+        (0, "n3", 17_512, 22_647),
+        (1, "n3", 17_546, 22_718),
+        (2, "n1", 17_514, 22_646),
+        (2, "n2", 17_546, 22_717),
+    ]
+    for observer, name, silent_from_ms, active_ms in verdicts:
+        for state, at_ms, silent_ms in (
+            ("FAILED", 18_900, 18_900 - silent_from_ms),
+            ("ACTIVE", active_ms, 0),
+        ):
+            answers[observer].events.add(
+                node=name,
+                to=f"NODE_STATE_{state}",
+                at_ms=EPOCH_MS + at_ms,
+                silent_ms=silent_ms,
+                incarnation=1,
+            )
+    for answer in answers:
+        answer.events.sort(key=lambda event: event.at_ms)
+    assert [name for name, _, _ in outages_of(availability(answers))] == ["n3"]

@@ -56,13 +56,14 @@ def test_shard_is_down_from_leader_crash_until_next_leader_commits() -> None:
     ]
 
 
-def test_leadership_transfer_is_planned_downtime() -> None:
+@pytest.mark.parametrize(("gap_ms", "expected"), [(30, []), (2_000, [(8_000, 10_000, True)])])
+def test_leadership_transfer_is_no_outage_unless_it_takes_long(gap_ms: int, expected: object) -> None:
     world = led_world()
-    world.at(10_000, world.lead, "n2", 0, 2, "n1", 30, "TRANSFER")
+    world.at(10_000, world.lead, "n2", 0, 2, "n1", gap_ms, "TRANSFER")
     world.run(20_000)
     found = shard(availability(world.answers(), replicas=REPLICAS))
-    assert gaps(found) == [(9970, 10_000, True)]
-    assert (found.figures.failures, found.figures.stops, found.figures.planned_ms) == (0, 1, 30)
+    assert (gaps(found), found.figures.failures) == (expected, 0)
+    assert [election.leader for election in found.elections] == ["n1", "n2"]
 
 
 def test_shard_is_down_while_leader_is_paused() -> None:
@@ -166,19 +167,19 @@ def test_leadership_unknown_to_next_leader_is_kept() -> None:
 
 
 def test_system_is_down_while_any_shard_is_and_overlapping_outages_are_one() -> None:
-    """Two shards lose their leader in the same crash, and a later transfer is a separate outage."""
+    """Two shards lose their leader in the same crash, and a later, slow transfer is a separate outage."""
     world = led_world(0, 1)
     world.crash("n1", 10_000, 20_000)
     world.at(11_200, world.lead, "n2", 0, 2, "n1", 1300, "NODE_FAILED")
     world.at(11_500, world.lead, "n3", 1, 2, "n1", 1600, "NODE_FAILED")
-    world.at(25_000, world.lead, "n1", 1, 3, "n3", 40, "TRANSFER")
+    world.at(25_000, world.lead, "n1", 1, 3, "n3", 1400, "TRANSFER")
     world.run(30_000)
     found = availability(world.answers(), replicas=REPLICAS)
     failure, transfer = found.system.outages
     assert (failure.interval.to_ms, failure.planned) == (EPOCH_MS + 11_500, False)
     assert failure.reason == "shards 0, 1: n1 failed, n2 was elected"
     assert (transfer.interval.ms, transfer.planned, transfer.reason) == (
-        40,
+        1400,
         True,
         "shard 1: n3 transferred leadership to n1",
     )

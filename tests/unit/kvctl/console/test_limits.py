@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
@@ -15,6 +17,7 @@ from kvapi.v1.observability_pb2 import ActivityCounts, ActivityResponse
 from kvctl.activity.top import merge
 from kvctl.availability.intervals import Interval
 from kvctl.cli.errors import error_for_reason
+from kvctl.cli.time_args import Bounds
 from kvctl.console import keys
 from kvctl.console.app import Visit
 from kvctl.console.feed import Reading
@@ -23,7 +26,6 @@ from kvctl.console.rendering import url
 from kvctl.console.saved import saved_page
 from kvctl.console.sources import without_lock_scans
 from kvctl.console.timeline import timeline_of
-from kvctl.traces.latency import Snapshot
 from kvctl.traces.read import ReadStatus
 from kvctl.traces.store import TraceStore
 from tests.support.reports import AT_MS, ParsedPage, availability, report
@@ -37,7 +39,7 @@ def visit(view: Callable[[Visit], Any], query: str, form: bytes = b"", **sources
     request: Any = SimpleNamespace(
         scope={"query_string": query.encode(), "path": "/page"}, headers={}, method="POST" if form else "GET"
     )
-    given: Any = SimpleNamespace(cluster=None, controls=None, may_write=True, **sources)
+    given: Any = SimpleNamespace(cluster=None, controls=None, may_write=True, has_files=True, **sources)
     return bytes(Visit(given, "", request, form).respond(view).body).decode()
 
 
@@ -107,10 +109,14 @@ def test_activity_leaves_out_only_the_reads_that_list_the_locks(
 def test_slow_requests_are_explained_however_few_were_sampled(sampled: int) -> None:
     with TraceStore() as store:
         store.add([*usual_puts(sampled), *usual_puts(6, 100, slow_put())])
-        feed = SimpleNamespace(read=lambda *_: Reading(Traces(store, ReadStatus(), Snapshot(), None)))
+        feed = SimpleNamespace(
+            read=lambda *_: Reading(
+                Traces(store, threading.Lock(), Bounds(), ReadStatus(), None, None, None, True)
+            )
+        )
         pages = [
-            visit(Visit.latency, "", traces=feed),
-            visit(Visit.trace, f"id={trace_id_of(100)}", traces=feed),
+            visit(Visit.latency, "", traces=defaultdict(lambda: feed)),
+            visit(Visit.trace, f"id={trace_id_of(100)}", traces=defaultdict(lambda: feed)),
         ]
     for page in pages:
         assert ("waiting for fsync on n2" in page, "(usually" in page) == (True, sampled == 5)
@@ -143,11 +149,11 @@ def test_views_of_traces_show_hostile_spans_as_text(end_ms: float) -> None:
         spans += scene.spans
     with TraceStore() as store:
         store.add(spans)
-        reading = Reading(Traces(store, ReadStatus(), Snapshot(), None))
+        reading = Reading(Traces(store, threading.Lock(), Bounds(), ReadStatus(), None, None, None, True))
         feed = SimpleNamespace(read=lambda *_: reading)
         pages = [
-            visit(Visit.latency, "", traces=feed),
-            visit(Visit.trace, f"id={trace_id_of(500)}", traces=feed),
+            visit(Visit.latency, "", traces=defaultdict(lambda: feed)),
+            visit(Visit.trace, f"id={trace_id_of(500)}", traces=defaultdict(lambda: feed)),
             saved_page(report(), store),
         ]
     for page in map(ParsedPage, pages):

@@ -215,6 +215,6 @@ def test_page_of_a_cluster_shows_its_figures() -> None:
     assert "put strong 99.5 % 1,990 10 OK 1,990 NO_LEADER 10" in rows
     assert any(row.startswith("n2 ") and row.endswith(" 75 % 1 45.0 s 15.0 s 15.0 s") for row in rows)
     assert [event.words for event in parsed.all("li", "bad") + parsed.all("li", "warning")] == [
-        "22:13:35 n2 failed, and was down for 15.0 s.",
-        "22:13:36 n1 became the leader of shard 0 after 1.0 s: the previous leader failed.",
+        "2023-11-14 22:13:35 n2 failed, and was down for 15.0 s.",
+        "2023-11-14 22:13:36 n1 became the leader of shard 0 after 1.0 s: the previous leader failed.",
     ]

@@ -11,17 +11,19 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
-from kvctl.availability.fetch import AvailabilityRecords
+from kvapi.v1.observability_pb2 import HistoryResponse
+from kvctl.cli.time_args import Bounds
 from kvctl.console import keys
+from kvctl.console.charts import cluster_charts
 from kvctl.console.feed import Reading
 from kvctl.console.latency import Area, analyse, trace_view
 from kvctl.console.overview import headline_of, nodes_of
 from kvctl.console.rendering import TEMPLATES
-from kvctl.console.traffic import Traffic, point_between
 from kvctl.health import Examination, evaluate_health
-from kvctl.traces.latency import Snapshot
+from kvctl.history import ClusterHistory
 from kvctl.traces.related import Related
 from kvctl.traces.store import TraceStore
+from tests.support.histories import START_MS, interval_at
 from tests.support.reports import ParsedPage
 from tests.support.synthetic_traces import Scene, slow_put, trace_id_of, usual_puts
 
@@ -134,21 +136,38 @@ def test_group_commit_that_two_traces_have_recorded_is_listed_once() -> None:
     assert len(Related(copies).of([write])) == 1
 
 
-def test_rates_leave_out_a_node_that_has_restarted() -> None:
-    def sample(at_s: int, started_ms: int, answered: int, failed: int) -> Traffic:
-        answers = [
-            cluster_pb2.AvailabilityResponse(node="n1", at_ms=at_s * 1000),
-            cluster_pb2.AvailabilityResponse(node="n2", at_ms=at_s * 1000, started_ms=started_ms),
-        ]
-        for answer in answers:
-            answer.outcomes.add(operation="put", outcome="OK", count=answered)
-            answer.outcomes.add(operation="put", outcome="NO_LEADER", count=failed)
-        return Traffic(at_s, AvailabilityRecords(answers), Snapshot())
+def test_rates_of_only_some_nodes_are_marked_and_a_gap_interrupts_the_line() -> None:
+    def response(*times_s: int) -> HistoryResponse:
+        intervals = [interval_at(at_s, failed=10) for at_s in times_s]
+        return HistoryResponse(step_ms=5000, at_ms=START_MS + 30_000, intervals=intervals)
 
-    first = sample(10, 0, 100, 0)
-    assert point_between(first, sample(12, 11_000, 118, 2)) == (12, 10, 1, None, None)
-    assert point_between(first, sample(12, 1, 118, 2)).requests_per_s == 20
-    assert point_between(first, sample(100, 0, 118, 2)).requests_per_s is None
+    found = cluster_charts(ClusterHistory(Bounds(), {"n1": response(0, 5, 20, 25), "n2": response(0, 20)}))
+    requests, errors, latency = found.charts
+    assert requests.lines == {
+        "requests": [24, None, None, 24, None],
+        "some nodes only": [None, 12, None, None, 12],
+    }
+    assert (errors.figure, errors.remark) == ("2.0", "unanswered per second on 1 of 2 nodes, now")
+    assert (latency.figure, found.incomplete) == ("2.0 ms", ["n2"])
+
+
+def test_two_equally_slow_disks_are_not_green() -> None:
+    names = ["n1", "n2"]
+    topology = cluster_pb2.TopologyResponse(members=[{"name": name} for name in names])
+    statuses = {
+        name: cluster_pb2.StatusResponse(node={"name": name, "state": message_pb2.NODE_STATE_ACTIVE})
+        for name in names
+    }
+    for name, severity, problems in (("n1", 2, 0), ("n2", 20, 1)):
+        statuses[name].episodes.add(cause="EPISODE_CAUSE_DISK", description="a slow disk", severity=severity)
+        health = evaluate_health(topology, statuses)
+        headline = headline_of(Reading(Examination(topology, statuses, health)))
+        assert (headline.tone, headline.label, headline.sentence) == (
+            "warning",
+            "Slow",
+            f"{name} has a slow disk.",
+        )
+        assert (len(health.problems), len(health.warnings)) == (problems, 1)
 
 
 def test_overview_shows_zones_degraded_nodes_and_progress() -> None:

@@ -88,20 +88,20 @@ def test_path_of_slow_put_is_dominated_by_follower_fsync() -> None:
     steps = critical_path(request)
     assert [tuple(step.part) for step in steps] == [
         ("client.queue", ""),
-        ("network", "n1"),
+        ("transit", "n1"),
         ("admission", "n1"),
         ("wal_write", "n1"),
         ("fsync", "n1"),
         ("wal_write", "n2"),
         ("fsync", "n2"),
-        ("network", "n2"),
+        ("transit", "n2"),
         ("apply", "n1"),
         ("reply", "n1"),
-        ("network", "n1"),
+        ("transit", "n1"),
     ]
     assert next(iter(by_part(steps))) == Part("fsync", "n2")
     assert by_part(steps)[Part("fsync", "n2")] / MS == 41.6
-    assert by_part(steps)[Part("network", "n1")] / MS == 4
+    assert by_part(steps)[Part("transit", "n1")] / MS == 4
 
 
 def test_path_is_independent_of_clock_skew() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -14,7 +15,7 @@ from kvctl.traces.span import Span
 from kvctl.traces.tree import build
 from tests.support.synthetic_traces import Follower, Put, Scene, slow_put, trace_id_of
 
-USUAL = Typical(500, 3.1 * MS, {"fsync": 0.4 * MS, "network": 0.3 * MS, "wal_queue": 0.1 * MS})
+USUAL = Typical(500, 3.1 * MS, {"fsync": 0.4 * MS, "transit": 0.3 * MS, "wal_queue": 0.1 * MS})
 
 
 def explanation(spans: Iterable[Span], typical: Typical | None = None, others: Iterable[Span] = ()) -> str:
@@ -55,7 +56,7 @@ def test_explain_marks_typical_request_as_usual() -> None:
     usual = Typical(20, 1.2 * MS, {"fsync": 0.4 * MS})
     assert explanation(Put().scene().spans, usual) == (
         "Put took 1.2 ms, as usual: 0.40 of 1.2 ms waiting for fsync on n1, "
-        "0.20 ms on the network between the client and n1."
+        "0.20 ms in transit between the client and n1 (network or CPU, not measured)."
     )
 
 
@@ -97,7 +98,7 @@ def test_explain_describes_each_stage(stage: str, words: str) -> None:
 @pytest.mark.parametrize(
     ("follower", "words"),
     [
-        (Follower(network=80), "80 of 81 ms on the network between n1 and n2"),
+        (Follower(network=80), "80 of 81 ms in transit between n1 and n2 (network or CPU, not measured)"),
         (Follower(wal_queue=80), "80 of 81 ms waiting for an earlier WAL write on n2"),
         (Follower(write=80), "80 of 81 ms writing the WAL on n2"),
         (Follower(fsync=80), "80 of 81 ms waiting for fsync on n2"),
@@ -256,10 +257,16 @@ def test_explain_retries_lists_earlier_errors() -> None:
 
 
 def test_explain_reports_wait_in_client_queue() -> None:
-    assert (
-        explanation(Put(queue=300).scene().spans)
-        == "Put took 301 ms: 300 of 301 ms waiting in the client for a free slot."
+    assert explanation(Put(queue=300).scene().spans) == (
+        "Put took 301 ms: 300 of 301 ms waiting in the client behind its earlier requests, "
+        "0.40 ms waiting for fsync on n1."
     )
+
+
+def test_wait_in_client_queue_does_not_hide_the_slow_disk_behind_it() -> None:
+    """The disk is slow for all requests, so only the wait in the client exceeds its median."""
+    usual = Typical(100, 201 * MS, {"fsync": 200 * MS})
+    assert "200 ms waiting for fsync on n1" in explanation(Put(queue=200, fsync=200).scene().spans, usual)
 
 
 def test_explain_coalesced_operation_mentions_its_batch() -> None:
@@ -287,7 +294,8 @@ def test_explain_forwarded_request_names_both_nodes() -> None:
     scene.server("Put", 40, 48, forward, "n2")
     assert (
         explanation(scene.spans)
-        == "Put took 50 ms: 40 of 50 ms on the network between n1 and n2; n1 forwarded it to n2."
+        == "Put took 50 ms: 40 of 50 ms in transit between n1 and n2 (network or CPU, not measured); "
+        "n1 forwarded it to n2."
     )
 
 
@@ -381,3 +389,36 @@ def test_durations_and_name_lists_are_formatted() -> None:
 def test_braces_in_stage_name_are_not_interpreted() -> None:
     """Stage names come from trace files and must not be used as format strings."""
     assert describe_wait("GET /users/{id}", "shop", "") == "in GET /users/{id} on shop"
+
+
+@pytest.mark.parametrize(
+    ("name", "attribute", "words"),
+    [
+        ("append", "kvnode.network.delay_us", "on the network between n1 and n2"),
+        ("append", "kvnode.event_loop.lag_us", "waiting for the CPU or the busy event loop of n2"),
+        ("kvapi.v1.KV/Put", "kvnode.event_loop.lag_us", "waiting for the CPU or the busy event loop of n1"),
+    ],
+)
+def test_transit_gets_a_cause_only_if_a_measurement_accounts_for_most_of_it(
+    name: str, attribute: str, words: str
+) -> None:
+    spans = Put(followers={"n2": Follower(network=80)}).scene().spans
+    for measured_us, expected in ((70_000, words), (6_000, "in transit")):
+        measured = [
+            replace(span, attributes={**span.attributes, attribute: measured_us})
+            if span.name == name
+            else span
+            for span in spans
+        ]
+        assert f"80 of 81 ms {expected}" in explanation(measured)
+
+
+@pytest.mark.parametrize(
+    ("by_client", "start"),
+    [(False, "Put took 401 ms: 400 of 401 ms waiting in the client"), (True, "Put took 1.2 ms")],
+)
+def test_wait_that_the_client_has_reported_counts_unless_its_own_spans_show_it(
+    by_client: bool, start: str
+) -> None:
+    put = Put(by_client=by_client, attributes={"kvnode__client__wait_us": 400_000})
+    assert explanation(put.scene().spans).startswith(start)

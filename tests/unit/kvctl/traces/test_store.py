@@ -12,11 +12,16 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from kvapi.v1.observability_pb2 import HistoryResponse
 from kvctl.cli.errors import CliError
+from kvctl.cli.time_args import Bounds, Period
+from kvctl.history import ClusterHistory
 from kvctl.trace_sources import Filter, build_filter, parse_condition, split
+from kvctl.traces.baseline import baseline_of
 from kvctl.traces.diff import compare
 from kvctl.traces.read import ReadStatus, decode
 from kvctl.traces.store import TraceStore
+from tests.support.histories import interval_at
 from tests.support.synthetic_traces import (
     MS,
     TRACE,
@@ -150,8 +155,8 @@ def test_command_line_filters_are_combined_with_and(store: TraceStore) -> None:
     assert chosen(store, build_filter(where="shard=5,operation=get")) == ["ffff"]
     assert chosen(store, build_filter(where="shard in (4, 5) or duration_ns > 50e6")) == ["4bf9", "ffff"]
     assert chosen(store, build_filter(where="shard=5", min_ms=3)) == []
-    assert len(chosen(store, build_filter(since="2023-11-14T22:13:20.100Z"))) == 21
-    assert chosen(store, build_filter(since="1h")) == []
+    assert len(chosen(store, build_filter(bounds=Period("2023-11-14T22:13:20.100Z").bounds()))) == 21
+    assert chosen(store, build_filter(bounds=Period("1h").bounds())) == []
     store.add([Scene(trace_id_of(0xEEEE0000)).add("kvnode.election", 0, 900, node="n2")])
     assert chosen(store, build_filter(background=True)) == ["eeee"]
     assert chosen(store, build_filter(min_ms=500)) == []
@@ -213,7 +218,7 @@ NAMES = (
     "kvnode.node",
     "kvnode.batch.id",
     "kvnode.wal.fsync_us",
-    "kvnode.append.network_us",
+    "kvnode.append.transit_us",
     "db.operation.name",
     "db.system.name",
     "error.type",
@@ -285,3 +290,37 @@ def test_background_work_in_a_requests_trace_is_related_to_it_and_listed_on_its_
             ("put", "n1", False),
         ]
         assert [node.span for _, node in store.slowest("background")] == [later]
+
+
+def test_spans_that_arrive_later_update_only_their_trace() -> None:
+    spans = slow_put().scene().spans
+    with TraceStore() as store:
+        store.add([*usual_puts(5), *(span for span in spans if span.node)])
+        assert store.count("by_client") == 5
+        store.add(spans)
+        assert (store.count("by_client"), store.count()) == (6, 6)
+        assert store.paths()[0]["requests"] == 6
+
+
+def test_usual_refers_to_all_requests_and_not_to_the_kept_traces() -> None:
+    """All kept traces are from an incident, and they were sampled by an application."""
+    incident = Put(fsync=40, by_client=False)
+    response = HistoryResponse(intervals=[interval_at(0, ok=10_000, ms=1), interval_at(5, ok=20, ms=40)])
+    with TraceStore() as store:
+        store.add(usual_puts(20, 0, incident))
+        ((trace, request),) = store.slowest(limit=1)
+        assert "as usual" in store.explain(trace, request).text
+        store.baseline = baseline_of(ClusterHistory(Bounds(), {"n1": response}))
+        assert "(usually 1.0 ms)" in store.explain(trace, request).text
+        store.baseline = {}
+        assert "usual" not in store.explain(trace, request).text
+
+
+@pytest.mark.parametrize(
+    "slow", [[(5, 100_000)], [(5 * number, 20) for number in range(1, 9)]], ids=["flood", "long"]
+)
+def test_incident_does_not_become_usual(slow: list[tuple[int, int]]) -> None:
+    intervals = [interval_at(at_s, ok=500, ms=1) for at_s in (0, 100)]
+    intervals += [interval_at(at_s, ok=count, ms=40) for at_s, count in slow]
+    baseline = baseline_of(ClusterHistory(Bounds(), {"n1": HistoryResponse(intervals=intervals)}))
+    assert baseline["put", "strong"].duration_ns == pytest.approx(1e6, rel=0.08)

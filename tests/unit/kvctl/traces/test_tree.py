@@ -40,7 +40,7 @@ def test_tree_derives_the_network_from_durations_alone() -> None:
     """The part of the call outside the server span is network time."""
     trace = build(Put(network=2.0).scene().spans)
     call = find(trace, "client.call")
-    ways = [child for child in call.children if child.stage == "network"]
+    ways = [child for child in call.children if child.stage == "transit"]
     assert [way.where for way in ways] == ["n1", "n1"]
     assert [way.duration_ns / MS for way in ways] == pytest.approx([1.0, 1.0])
     assert all(way.derived for way in ways)
@@ -69,7 +69,7 @@ def test_child_that_fits_its_parent_is_not_shifted() -> None:
     """The asymmetry may come from the network and not from clock skew."""
     trace = build(Put(network=2.0).scene(skew_ms={"n1": 0.5}).spans)
     ways = [
-        child.duration_ns / MS for child in find(trace, "client.call").children if child.stage == "network"
+        child.duration_ns / MS for child in find(trace, "client.call").children if child.stage == "transit"
     ]
     assert ways == pytest.approx([1.5, 0.5])
 
@@ -85,7 +85,7 @@ def test_tree_corrects_skew_along_forwarding_chain() -> None:
     trace = build(scene.spans)
     assert at_ms(find(trace, "forward")) == (2, 18)
     assert at_ms(find(trace, "server", "n2")) == (4, 16)
-    assert [at_ms(node) for node in find(trace, "forward").children if node.stage == "network"] == [
+    assert [at_ms(node) for node in find(trace, "forward").children if node.stage == "transit"] == [
         (2, 4),
         (16, 18),
     ]
@@ -118,7 +118,7 @@ def test_quorum_is_broken_into_follower_stages() -> None:
         if node.stage in ("wal_queue", "wal_write", "fsync")
     }
     assert parts == pytest.approx({"wal_queue": 3, "wal_write": 6, "fsync": 5})
-    ways = [node.duration_ns / MS for node in append.children if node.stage == "network"]
+    ways = [node.duration_ns / MS for node in append.children if node.stage == "transit"]
     # Half of the outbound network time overlaps the leader's own WAL write.
     assert ways == pytest.approx([0.5, 1])
     assert append.end_ns == quorum.end_ns
@@ -205,7 +205,7 @@ def test_tree_of_a_coalesced_operation_shows_the_rest_of_its_batch(skew_ms: floa
     batch = find(trace, "batch", "n1")
     assert at_ms(batch) == (1, 9)
     assert [(child.stage, *at_ms(child)) for child in batch.children] == [("server", 2, 4)]
-    ways = [at_ms(child) for child in find(trace, "client.call").children if child.stage == "network"]
+    ways = [at_ms(child) for child in find(trace, "client.call").children if child.stage == "transit"]
     assert ways == [(0, 1), (9, 10)]
     assert "Batch" in [span.name for span in trace.related]
 

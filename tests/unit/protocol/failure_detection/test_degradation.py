@@ -48,6 +48,14 @@ def test_a_slower_disk_is_found_sooner(disk: float, not_before: float, by: float
     assert "its disk is slow" in node.state.report.degraded
 
 
+def test_heartbeats_to_a_peer_that_is_still_starting_are_not_lost() -> None:
+    node = Node()
+    node.state.on_heartbeat_lost("b")
+    node.run(1)
+    node.state.on_heartbeat_lost("c")
+    assert node.state.lost_heartbeats == {"c": 1}
+
+
 def test_single_stalls_are_tolerated() -> None:
     node = Node()
     for _ in range(10):
