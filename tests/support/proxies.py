@@ -6,6 +6,8 @@ import asyncio
 import re
 import socket
 import subprocess
+import urllib.error
+import urllib.request
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
@@ -39,12 +41,26 @@ def hide_members(cluster: Playground, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(backend, "open_channel", open_channel)
 
 
+def _probe_port(config: Path) -> str | None:
+    found = re.search(r'\[metrics\]\nlisten = ".*:(\d+)"', config.read_text())
+    return found[1] if found else None
+
+
+def _is_ready(config: Path) -> bool:
+    try:
+        with urllib.request.urlopen(f"http://127.0.0.1:{_probe_port(config)}/readyz", timeout=5):
+            return True
+    except urllib.error.HTTPError as refusal:
+        refusal.close()
+        return False
+
+
 def _documented(language: str, cluster: Playground, port: int) -> str:
     [text] = re.findall(rf"(?s)```{language}\n(.*?)```", PAGE.read_text())
     for number, node in enumerate(cluster.nodes, 1):
         text = text.replace(f"10.0.0.{number}:7401", node.address)
-        if probes := re.search(r'\[metrics\]\nlisten = ".*:(\d+)"', node.config_path.read_text()):
-            text = text.replace(f"{node.address} check port 9401", f"{node.address} check port {probes[1]}")
+        if probes := _probe_port(node.config_path):
+            text = text.replace(f"{node.address} check port 9401", f"{node.address} check port {probes}")
     return str(text.replace("10.0.0.100:7401", f"127.0.0.1:{port}"))
 
 
@@ -67,7 +83,11 @@ def _serving(port: int, log: Path, *command: object) -> Iterator[str]:
 
 @contextmanager
 def haproxy(cluster: Playground, directory: Path) -> Iterator[str]:
-    """Run HAProxy as documented, and yield its address. It logs to proxy.log in `directory`."""
+    """Run HAProxy as documented, and yield its address. It logs to proxy.log in `directory`.
+
+    HAProxy starts once all nodes are ready, because it skips a node for seconds after a failed check.
+    """
+    harness.until(lambda: all(_is_ready(node.config_path) for node in cluster.nodes), what="ready nodes")
     with reserved_base_port(1) as port:
         config = directory / "haproxy.cfg"
         config.write_text(_documented("haproxy", cluster, port))
