@@ -55,7 +55,6 @@ from kvclient.errors import (
 from kvclient.expressions import Compare, Delete, Expire, Get, Increment, Key, Operation, Put, Range
 from kvclient.types import (
     Consistency,
-    DeleteCount,
     DeleteResult,
     Duration,
     GetResult,
@@ -73,6 +72,7 @@ from kvclient.types import (
     SupersededReason,
     TxnOpResult,
     TxnResult,
+    UnknownCount,
     Value,
     WriteState,
     WriteStatus,
@@ -159,7 +159,6 @@ __all__ = [
     "DataLoss",
     "DeadlineExceeded",
     "Delete",
-    "DeleteCount",
     "DeleteResult",
     "DeliveryLatency",
     "Duration",
@@ -213,6 +212,7 @@ __all__ = [
     "TxnResult",
     "Unauthenticated",
     "Unavailable",
+    "UnknownCount",
     "Unsupported",
     "Value",
     "Watch",

@@ -107,6 +107,23 @@ class SessionToken:
                 # With several shards, a server may answer each without regard to the request's token.
                 self._merge(position, sent.get(position.shard) if len(served) == 1 else None)
 
+    def on_watched(self, served: kv_pb2.Served) -> kv_pb2.SessionPosition | None:
+        """Add a watch's response and return its position, or None if that is of another generation."""
+        watched = _position_in(served)
+        old = self.positions.get(served.shard)
+        if watched is None or (old is not None and old.generation not in (0, watched.generation)):
+            return None
+        position = kv_pb2.SessionPosition(
+            shard=watched.shard,
+            revision=watched.revision,
+            origins=watched.origins,
+            history=watched.history,
+            generation=watched.generation,
+        )
+        self.positions = dict(self.positions)
+        self._merge(position, None)
+        return position
+
     def _merge(self, new: kv_pb2.SessionPosition, covered: kv_pb2.SessionPosition | None) -> None:
         """Add a position. Its revision stands for the writes of `covered` that it does not name."""
         old = self.positions.get(new.shard)

@@ -76,7 +76,7 @@ class SessionReads:
             _lower(self._floor, {position.shard: max(0, position.revision - bool(position.ordinal))})
         self._newest: Positions = {}
         for position in start:
-            self._note_newest({position.shard: position.revision})
+            self.note_newest({position.shard: position.revision})
 
     def record(self, call: Call, response: Any) -> None:
         """Remember an operation that has succeeded."""
@@ -131,7 +131,7 @@ class SessionReads:
     def _record_page(self, request: kv_pb2.RangeRequest, response: kv_pb2.RangeResponse) -> None:
         span = Span.of_bounds(request)
         positions = {served.shard: served.revision for served in response.served}
-        self._note_newest(positions)
+        self.note_newest(positions)
         is_full = not (request.keys_only or request.count_only)
         if request.page_token:
             earlier = self._reads.pop((span, request.page_token), _Read({}, False))
@@ -141,7 +141,7 @@ class SessionReads:
 
     def _record_txn(self, request: kv_pb2.TxnRequest, response: kv_pb2.TxnResponse) -> None:
         positions = {served.shard: served.revision for served in response.served}
-        self._note_newest(positions)
+        self.note_newest(positions)
         _lower(positions, {position.shard: position.revision for position in response.read_at})
         for compare in request.compare:
             self._add(Span.of_key(compare.key), _Read(positions, False))
@@ -153,7 +153,7 @@ class SessionReads:
                 self._add(Span.of_key(getattr(operation, kind).key), _Read(positions, True))
 
     def _add(self, span: Span, read: _Read, next_page: bytes = b"") -> None:
-        self._note_newest(read.positions)
+        self.note_newest(read.positions)
         earlier = self._reads.pop((span, next_page), None)
         if earlier is not None and (next_page or not read.is_full):
             read = _Read(_lower(dict(read.positions), earlier.positions), read.is_full and earlier.is_full)
@@ -161,7 +161,8 @@ class SessionReads:
         if len(self._reads) > READS_MAX:
             _lower(self._floor, self._reads.pop(next(iter(self._reads))).positions)
 
-    def _note_newest(self, positions: Positions) -> None:
+    def note_newest(self, positions: Positions) -> None:
+        """Record that the session's token has reached these positions."""
         for shard, index in positions.items():
             self._newest[shard] = max(index, self._newest.get(shard, 0))
 

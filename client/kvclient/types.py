@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias
 
-from kvclient.errors import InvalidJson
+from kvclient.errors import InvalidJson, OutcomeUnknown
 from kvcommon.histogram import Histogram, merged
 
 if TYPE_CHECKING:
@@ -251,14 +251,19 @@ class PutResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeleteResult:
-    """The result of a delete. It is false if a strong delete found that the key did not exist."""
+    """The result of a delete.
+
+    The truth value of a strong delete's result is `found`, and raises `OutcomeUnknown` if that is None. The
+    result of an eventual delete is always true.
+    """
 
     found: bool | None
     """True if the key existed, or None if the delete cannot know that.
 
-    An eventual delete never knows it. A strong delete does not know it while an eventual
-    write of the key by the same client or session is still pending, for example on a failed node.
+    An eventual delete never knows it. A strong delete does not know it if an eventual write of the key
+    by the same client or session is still pending, for example on a failed node.
     A session's token cannot name keys, so while it has such writes, this may affect other keys too.
+    Like a strong read, a strong delete does not find the tentative values of other clients.
     """
     revision: int
     """The log index of the delete. It is 0 for an eventual delete."""
@@ -270,32 +275,55 @@ class DeleteResult:
     """The replica that accepted the delete."""
 
     def __bool__(self) -> bool:
+        if self.found is None and not self.operation_id:
+            raise _unknown_result(
+                "the key was deleted, but it is unknown whether it existed",
+                "Ignore the result, or test its field `found`, which is None.",
+            )
         return self.found is not False
 
 
-class DeleteCount(int):
-    """The number of keys that `delete_many` or `delete_prefix` has deleted. It is an ordinary integer.
+class UnknownCount:
+    """The result of `delete_many` or `delete_prefix` if it cannot know how many keys existed.
 
-    A strong deletion counts the keys that it has removed from the log, which a watch reports as deleted. An
-    eventual deletion counts the keys for which it has sent a delete.
+    The keys are deleted. The count is unknown in the same situations as `DeleteResult.found`. It can be
+    printed, but any use as a number or as a truth value raises `OutcomeUnknown`.
 
-    Attributes:
-        exact: False if the number of keys that a strong read would have found may differ. That is so after an
-            eventual deletion, and after a strong one that has also replaced pending eventual writes of its
-            client or session, for example on a failed node. All the keys are deleted in either case.
+    Args:
+        estimate: The number of keys that a strong deletion has removed from the log, or for which an eventual
+            deletion has sent a delete. The true number may be larger or smaller. It is also an attribute.
     """
 
-    exact: bool
+    __slots__ = ("estimate",)
 
-    def __new__(cls, count: int, exact: bool = True) -> DeleteCount:  # noqa: D102
-        self = super().__new__(cls, count)
-        self.exact = exact
-        return self
+    def __init__(self, estimate: int) -> None:
+        self.estimate = estimate
 
     def __repr__(self) -> str:
-        return str(self) if self.exact else f"DeleteCount({self}, exact=False)"
+        return f"UnknownCount(estimate={self.estimate})"
 
-    __str__ = int.__repr__
+    def __format__(self, specification: str) -> str:
+        return f"about {self.estimate:{specification}}"
+
+    def __str__(self) -> str:
+        return format(self)
+
+    def _refuse(self, *_: object) -> Any:
+        raise _unknown_result(
+            "the keys were deleted, but the number of those that existed is unknown",
+            "Ignore the count, or test `isinstance(count, UnknownCount)` and use its `estimate`.",
+        )
+
+    __bool__ = __int__ = __index__ = __float__ = __hash__ = _refuse
+    __eq__ = __ne__ = __lt__ = __le__ = __gt__ = __ge__ = _refuse
+    __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __neg__ = __abs__ = __round__ = _refuse
+    __truediv__ = __rtruediv__ = __floordiv__ = __rfloordiv__ = __mod__ = __rmod__ = _refuse
+
+
+def _unknown_result(message: str, advice: str) -> OutcomeUnknown:
+    error = OutcomeUnknown(f"{message}, because eventual writes had not reached the log")
+    error.advice = advice
+    return error
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -44,7 +44,7 @@ CLIENT_CAUSES: Final = (pb.EPISODE_CAUSE_LOAD, pb.EPISODE_CAUSE_CONTENTION)
 
 @dataclass(kw_only=True)
 class Measurements:
-    """What a node has measured in one interval. Histograms are in microseconds."""
+    """The measurements of a node in one interval. Histograms are in microseconds."""
 
     seconds: Seconds
     wal_writes: Histogram = field(default_factory=Histogram)

@@ -43,7 +43,7 @@ _TURNS: Final = {FAILED: 0, TYPICAL: 1, BACKGROUND: 2, SLOW: 3, WAITED: 4}
 
 
 class Candidate:
-    """What the ranking knows of a trace. Within a group, a higher `score` is better."""
+    """The properties by which a trace is ranked. Within a group, a higher `score` is better."""
 
     def __init__(self, group: str, score: int) -> None:
         self.group = group

@@ -16,8 +16,8 @@ from .world import World
 def check_read_your_writes(world: World, workload: Workload) -> list[Violation]:
     """Check that a session's read of its own key reflects its last acknowledged write.
 
-    The read may still show an earlier write of the session that has a later timestamp. That can happen if the
-    earlier write was never acknowledged.
+    The write may still lose to one of the session's that was never acknowledged. The session has not seen
+    that one, which may take effect at any later time.
     """
     found = []
     lost = [node.name for node in world.nodes.values() if node.lost]
@@ -39,11 +39,12 @@ def check_read_your_writes(world: World, workload: Workload) -> list[Violation]:
             is_applied = outcome.state is EventualState.APPLIED
             included = is_applied and not read.tentative and read.revision >= outcome.revision
             later = not shown.is_in_token and (included or _is_later(world, seen, missed.operation_id))
-        has_lost = (
+        is_superseded = (
             outcome.state is EventualState.SUPERSEDED and missed.operation_id not in world.checker.coalesced
         )
-        if later or has_lost:
-            world.counts["a session's later write lost against its earlier"] += 1
+        unacknowledged = any(not write.is_in_token for write in by_key[read.key])
+        if later or (is_superseded and unacknowledged):
+            world.counts["a session's write lost against one with an unknown outcome"] += 1
         else:
             found.append(Violation("read your writes", f"{read}; the missed write is {outcome}"))
     world.counts["session reads of own keys"] += len(workload.session_reads)

@@ -9,7 +9,7 @@ from kvclient._backend import async_ as _backend
 from kvclient._requests import Call, delete_call, delete_prefix_call, invalid, quoted
 from kvclient._write_order import last_puts
 from kvclient.errors import KvError
-from kvclient.types import Consistency, DeleteCount, Duration, KeyValue, RangePage
+from kvclient.types import Consistency, Duration, KeyValue, RangePage, UnknownCount
 
 ExecuteMany = Callable[[list[Call], Duration | None], Awaitable[list[Any | KvError]]]
 
@@ -87,7 +87,7 @@ async def read_range(
 
 async def delete_many(
     execute_many: ExecuteMany, keys: Iterable[bytes], consistency: Consistency, timeout: Duration | None
-) -> DeleteCount:
+) -> int | UnknownCount:
     """Delete keys, and return the number of those that existed. Raise the first error."""
     calls = [delete_call(key, consistency, None, None) for key in dict.fromkeys(keys)]
     results: list[Any] = await execute_many(calls, timeout)
@@ -95,32 +95,33 @@ async def delete_many(
         if isinstance(result, KvError):
             raise result
     if consistency is Consistency.EVENTUAL:  # An eventual delete does not report whether it found the key.
-        return DeleteCount(len(calls), exact=False)
-    is_exact = not any(result.found_unknown for result in results)
-    return DeleteCount(sum(result.found for result in results), is_exact)
+        return UnknownCount(len(calls)) if calls else 0
+    found = sum(result.found for result in results)
+    return UnknownCount(found) if any(result.found_unknown for result in results) else found
 
 
 async def delete_pages(
     execute: Callable[[Call, Duration | None], Awaitable[Any]], prefix: bytes, timeout: Duration | None
-) -> AsyncIterator[DeleteCount]:
-    """Have the servers delete the keys with a prefix, and yield the number of keys in each page."""
+) -> AsyncIterator[tuple[int, bool]]:
+    """Have the servers delete the keys with a prefix, and yield each page's count and if it is exact."""
     token = b""
     while True:
         page = await execute(delete_prefix_call(prefix, token), timeout)
-        yield DeleteCount(page.deleted, not page.inexact)
+        yield page.deleted, not page.inexact
         token = page.next_page_token
         if not token:
             return
 
 
 async def delete_listed(
-    read_page: Callable[..., Awaitable[RangePage]], delete: Callable[[list[bytes]], Awaitable[DeleteCount]]
-) -> AsyncIterator[DeleteCount]:
-    """Read the keys of a range and delete each of them, and yield the number of keys in each page."""
+    read_page: Callable[..., Awaitable[RangePage]], delete: Callable[[list[bytes]], Awaitable[object]]
+) -> AsyncIterator[tuple[int, bool]]:
+    """Read the keys of a range and delete each of them, and yield the same pairs as `delete_pages`."""
     token = b""
     while True:
         page = await read_page(page_token=token)
-        yield await delete([item.key for item in page.items])
+        await delete([item.key for item in page.items])
+        yield len(page.items), True
         token = page.next_page_token
         if not token:
             return

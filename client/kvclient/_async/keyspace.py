@@ -63,6 +63,9 @@ class AsyncKeyspace(AsyncOperations):
         """Return the session token from which a watch starts. Only a session has one."""
         return b""
 
+    def _on_watched(self, served: kv_pb2.Served) -> None:
+        """Record that a watch or a mirror has received changes. Only a session keeps a token."""
+
     @overload
     def watch(
         self,
@@ -161,7 +164,7 @@ class AsyncKeyspace(AsyncOperations):
         if kinds is not None:
             request.only.extend(_event_kinds(kinds))
         request.session = self._watch_token(request)
-        return AsyncWatch(self._context, self.prefix, request, timeout)
+        return AsyncWatch(self._context, self.prefix, request, timeout, self._on_watched)
 
     def mirror(
         self,
@@ -197,7 +200,7 @@ class AsyncKeyspace(AsyncOperations):
         request.keys_only = bool(keys_only)
         request.only.extend((kv_pb2.EVENT_KIND_PUT, kv_pb2.EVENT_KIND_DELETE))
         request.session = self._watch_token(request)
-        return AsyncMirror(self._context, self.prefix, request, timeout)
+        return AsyncMirror(self._context, self.prefix, request, timeout, self._on_watched)
 
 
 def _event_kinds(kinds: KindLike | Iterable[KindLike]) -> list[kv_pb2.EventKind]:

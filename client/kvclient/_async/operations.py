@@ -25,12 +25,12 @@ from kvclient.errors import Conflict, DeadlineExceeded, KvError, SessionInvalid
 from kvclient.types import (
     Consistency,
     ConsistencyLike,
-    DeleteCount,
     Duration,
     KeyValue,
     RangePage,
     StrongConsistency,
     StrOrBytes,
+    UnknownCount,
     WriteConsistency,
 )
 
@@ -425,7 +425,7 @@ class AsyncOperations:
         *,
         consistency: WriteConsistency = Consistency.STRONG,
         timeout: Duration | None = None,
-    ) -> DeleteCount:
+    ) -> int | UnknownCount:
         """Delete several keys concurrently. The deletes are independent and not atomic.
 
         Args:
@@ -435,7 +435,8 @@ class AsyncOperations:
                 keys.
 
         Returns:
-            The number of keys that existed. Its attribute `exact` is False if a delete cannot know that.
+            The number of keys that existed. It is an `UnknownCount` after eventual deletes, and if a strong
+            delete has replaced an eventual write that is stranded, for example on a failed node.
 
         Raises:
             InvalidArgument: A key is invalid. Nothing was deleted.
@@ -456,7 +457,7 @@ class AsyncOperations:
         consistency: WriteConsistency = Consistency.STRONG,
         on_progress: Callable[[int], object] | None = None,
         timeout: Duration | None = None,
-    ) -> DeleteCount:
+    ) -> int | UnknownCount:
         """Delete all keys that start with `prefix`. The servers delete up to 1,000 keys per log entry.
 
         This is not atomic. After an error some keys may be deleted, and keys that other clients write in the
@@ -473,7 +474,8 @@ class AsyncOperations:
             timeout: Seconds for each page of keys. None uses the client's default.
 
         Returns:
-            The number of deleted keys. Its attribute `exact` is False if the deletion cannot know it.
+            The number of deleted keys. It is an `UnknownCount` if a strong deletion has replaced an eventual
+            write that is stranded, for example on a failed node.
 
         Raises:
             KvError: The error of the page that failed. Call the method again to delete the rest.
@@ -496,12 +498,14 @@ class AsyncOperations:
             pages = bulk.delete_listed(
                 read_page, partial(self.delete_many, consistency=resolved, timeout=timeout)
             )
-        deleted = DeleteCount(0)
-        async for count in pages:
-            deleted = DeleteCount(deleted + count, deleted.exact and count.exact)
+        deleted = 0
+        is_known = True
+        async for count, is_exact in pages:
+            deleted += count
+            is_known = is_known and is_exact
             if on_progress is not None:
                 on_progress(deleted)
-        return deleted
+        return deleted if is_known else UnknownCount(deleted)
 
     async def _list_page(
         self, prefix: StrOrBytes, token: bytes, timeout: Duration | None, page_token: bytes

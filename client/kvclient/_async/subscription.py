@@ -56,7 +56,9 @@ class Subscription(ABC):
         namespace_prefix: bytes,
         request: kv_pb2.WatchRequest,
         timeout: Duration | None,
+        on_changes: Callable[[kv_pb2.Served], None],
     ) -> None:
+        self._on_changes = on_changes
         self._context = context
         self._namespace_prefix = namespace_prefix
         self._request = request
@@ -168,6 +170,8 @@ class Subscription(ABC):
 
     def _receive(self, response: kv_pb2.WatchResponse) -> None:
         self._context.seen.on_served(response.served, self._request)
+        if response.events:
+            self._on_changes(response.served)
         self._on_response(response)
 
     @abstractmethod

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter, deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Generic, cast
 
 from kvapi.v1 import kv_pb2
@@ -49,8 +49,9 @@ class AsyncWatch(Subscription, Generic[Event]):
         namespace_prefix: bytes,
         request: kv_pb2.WatchRequest,
         timeout: Duration | None,
+        on_changes: Callable[[kv_pb2.Served], None],
     ) -> None:
-        super().__init__(context, namespace_prefix, request, timeout)
+        super().__init__(context, namespace_prefix, request, timeout, on_changes)
         self._unread: deque[tuple[kv_pb2.WatchResponse, float]] = deque()
         """The unread responses, each with its monotonic time of arrival."""
         self._taken = 0

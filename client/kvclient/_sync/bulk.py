@@ -10,7 +10,7 @@ from kvclient._backend import sync as _backend
 from kvclient._requests import Call, delete_call, delete_prefix_call, invalid, quoted
 from kvclient._write_order import last_puts
 from kvclient.errors import KvError
-from kvclient.types import Consistency, DeleteCount, Duration, KeyValue, RangePage
+from kvclient.types import Consistency, Duration, KeyValue, RangePage, UnknownCount
 
 ExecuteMany = Callable[[list[Call], Duration | None], list[Any | KvError]]
 
@@ -85,7 +85,7 @@ def read_range(read_page: Callable[..., RangePage], limit: int | None, page_item
 
 def delete_many(
     execute_many: ExecuteMany, keys: Iterable[bytes], consistency: Consistency, timeout: Duration | None
-) -> DeleteCount:
+) -> int | UnknownCount:
     """Delete keys, and return the number of those that existed. Raise the first error."""
     calls = [delete_call(key, consistency, None, None) for key in dict.fromkeys(keys)]
     results: list[Any] = execute_many(calls, timeout)
@@ -93,32 +93,33 @@ def delete_many(
         if isinstance(result, KvError):
             raise result
     if consistency is Consistency.EVENTUAL:  # An eventual delete does not report whether it found the key.
-        return DeleteCount(len(calls), exact=False)
-    is_exact = not any(result.found_unknown for result in results)
-    return DeleteCount(sum(result.found for result in results), is_exact)
+        return UnknownCount(len(calls)) if calls else 0
+    found = sum(result.found for result in results)
+    return UnknownCount(found) if any(result.found_unknown for result in results) else found
 
 
 def delete_pages(
     execute: Callable[[Call, Duration | None], Any], prefix: bytes, timeout: Duration | None
-) -> Iterator[DeleteCount]:
-    """Have the servers delete the keys with a prefix, and yield the number of keys in each page."""
+) -> Iterator[tuple[int, bool]]:
+    """Have the servers delete the keys with a prefix, and yield each page's count and if it is exact."""
     token = b""
     while True:
         page = execute(delete_prefix_call(prefix, token), timeout)
-        yield DeleteCount(page.deleted, not page.inexact)
+        yield page.deleted, not page.inexact
         token = page.next_page_token
         if not token:
             return
 
 
 def delete_listed(
-    read_page: Callable[..., RangePage], delete: Callable[[list[bytes]], DeleteCount]
-) -> Iterator[DeleteCount]:
-    """Read the keys of a range and delete each of them, and yield the number of keys in each page."""
+    read_page: Callable[..., RangePage], delete: Callable[[list[bytes]], object]
+) -> Iterator[tuple[int, bool]]:
+    """Read the keys of a range and delete each of them, and yield the same pairs as `delete_pages`."""
     token = b""
     while True:
         page = read_page(page_token=token)
-        yield delete([item.key for item in page.items])
+        delete([item.key for item in page.items])
+        yield len(page.items), True
         token = page.next_page_token
         if not token:
             return

@@ -62,6 +62,11 @@ class Session(Keyspace):
             token = self._token.current()
             return token if request.snapshot else self._reads.watch_token(token, request)
 
+    def _on_watched(self, served: kv_pb2.Served) -> None:
+        with self._mutex():
+            if (position := self._token.on_watched(served)) is not None:
+                self._reads.note_newest({position.shard: position.revision})
+
     def _execute(self, call: Call, timeout: Duration | None) -> Any:
         if call.method is OPERATION:
             return self._context.execute(call, timeout)

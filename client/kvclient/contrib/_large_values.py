@@ -239,7 +239,7 @@ class LargeValues:
         result = yield txn.commit(timeout=timeout)
         if result:
             yield from self.release([key])
-        return bool(result.results[0])
+        return result.results[0].found is not False
 
     def delete_many(self, keys: Collection[bytes], timeout: float | None = None) -> Steps[None]:
         """Delete several keys independently. `timeout` applies to the keys, not to their chunks."""

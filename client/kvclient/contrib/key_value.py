@@ -88,7 +88,7 @@ class KvnodeStore(
 
     async def _delete_managed_entries(self, *, keys: Sequence[str], collection: str) -> int:
         kv = await shared_async_client(self._url)
-        return await kv.delete_many({_key(collection, key) for key in keys})
+        return int(await kv.delete_many({_key(collection, key) for key in keys}))
 
     async def _get_collection_keys(self, *, collection: str, limit: int | None = None) -> list[str]:
         kv = await shared_async_client(self._url)
@@ -113,7 +113,7 @@ class KvnodeStore(
 
     async def _delete_collection(self, *, collection: str) -> bool:
         kv = await shared_async_client(self._url)
-        return await kv.delete_prefix(_collection_prefix(collection)) > 0
+        return bool(await kv.delete_prefix(_collection_prefix(collection)))
 
     async def _delete_store(self) -> bool:
         kv = await shared_async_client(self._url)

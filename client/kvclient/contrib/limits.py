@@ -145,7 +145,7 @@ class KvnodeStorage(
         self._kv.delete_many([_counter_key(key), _log_key(key)])
 
     def reset(self) -> int:
-        return self._kv.delete_prefix(_PREFIX)
+        return int(self._kv.delete_prefix(_PREFIX))
 
     def check(self) -> bool:
         try:
@@ -253,7 +253,7 @@ class AsyncKvnodeStorage(
 
     async def reset(self) -> int:
         kv = await shared_async_client(self._url)
-        return await kv.delete_prefix(_PREFIX)
+        return int(await kv.delete_prefix(_PREFIX))
 
     async def check(self) -> bool:
         kv = await shared_async_client(self._url)

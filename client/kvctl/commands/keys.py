@@ -339,12 +339,13 @@ def delete(
             raise usage("--acks and --if-revision apply to a single key", "run kvctl del for each key")
         with open_client(context) as client, _session(client, session) as target:
             deleted = target.delete_many([name, *others], consistency=consistency.value)
-        bound = "" if deleted.exact else "about "
-        summary = f"deleted  {bound}{count_text(deleted, 'key')}"
-        return Result({"deleted": deleted, "exact": deleted.exact}, [summary])
+        if not isinstance(deleted, int):
+            summary = f"deleted  about {count_text(deleted.estimate, 'key')}"
+            return Result({"deleted": deleted.estimate, "exact": False}, [summary])
+        return Result({"deleted": deleted, "exact": True}, [f"deleted  {count_text(deleted, 'key')}"])
     with open_client(context) as client, _session(client, session) as target:
         result = target.delete(name, consistency=consistency.value, acks=acks, if_revision=if_revision)
-    text = f"deleted  revision {result.revision}" if result else "did not exist"
+    text = "did not exist" if result.found is False else f"deleted  revision {result.revision}"
     return _write_result(context, name, result, text, found=result.found)
 
 

@@ -376,13 +376,13 @@ class Visit:
             with self._sources.require_cluster().client() as client:
                 if client.count(prefix=prefix, timeout=CHANGE_TIMEOUT_S) > confirmed:
                     return self.confirm_delete(409)
-                deleted = client.delete_prefix(prefix, on_progress=progress.append, timeout=CHANGE_TIMEOUT_S)
+                client.delete_prefix(prefix, on_progress=progress.append, timeout=CHANGE_TIMEOUT_S)
         except CliError as error:
             if progress[-1]:
                 error.message += f"; {count_text(progress[-1], 'key')} had been deleted by then"
             raise
         # Without a redirect, reloading the result would delete the keys that were written since.
-        return RedirectResponse(url("delete", prefix=prefix, deleted=deleted), 303)
+        return RedirectResponse(url("delete", prefix=prefix, deleted=progress[-1]), 303)
 
     def _prefix_to_delete(self) -> bytes:
         if not self._query["prefix"]:

@@ -24,7 +24,7 @@ LISTED_MAX = 100
 """Only this many of the latest events, outages and elections are listed."""
 TICKS = 6
 VERDICT_MARGIN_MS = 2_000
-"""A node gives up its leaderships at once, but its history sees the reason up to a second later."""
+"""A node transfers its leaderships at once, but its history sees the reason up to a second later."""
 SEGMENT_PERCENT_MIN = 0.3
 """A short outage is drawn this wide, so that it stays visible."""
 CHARACTER_PERCENT = 1.3

@@ -11,7 +11,18 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import kv_pb2
-from kvclient import AsyncClient, Consistency, Delete, DeleteCount, Get, Put, Range, Unavailable, Value
+from kvclient import (
+    AsyncClient,
+    Consistency,
+    Delete,
+    Get,
+    OutcomeUnknown,
+    Put,
+    Range,
+    Unavailable,
+    UnknownCount,
+    Value,
+)
 from kvclient._requests import delete_call, delete_prefix_call
 from kvclient._session import _PRUNED_FROM, NAMED_IN_RANGES_MAX
 from kvnode.routing.own_writes import DELETE_WAIT_MAX
@@ -243,15 +254,17 @@ async def test_delete_of_a_stranded_write_does_not_report_a_missing_key(
         origin = await strand(cluster, writer, key + "a", key + "b")
         deleter: Any = kv.session(writer.token_text) if in_session else kv
         result = await RESULTS[delete](deleter, key + "a")
-        assert (bool(result), result.found) == (True, None)
+        assert result.found is None
+        with pytest.raises(OutcomeUnknown, match="the key was deleted"):
+            bool(result)
         assert (await RESULTS[delete](deleter, key + "a")).found is False
-        assert not (await deleter.delete_many([key + "b", key + "never written"])).exact
+        assert isinstance(await deleter.delete_many([key + "b", key + "never written"]), UnknownCount)
         await bring_back(cluster, origin)
         await asyncio.sleep(OUTAGE_S)
         assert (await RESULTS[delete](deleter, key + "a")).found is False
 
 
-COUNTS: dict[str, Callable[[AsyncClient, list[str]], Awaitable[DeleteCount]]] = {
+COUNTS: dict[str, Callable[[AsyncClient, list[str]], Awaitable[Any]]] = {
     "delete_many": lambda kv, keys: kv.delete_many(keys),
     "delete_prefix": lambda kv, _: kv.delete_prefix("key/"),
 }
@@ -263,7 +276,7 @@ KEYS = [f"key/{number}" for number in range(130)]
 @pytest.mark.parametrize("stranded", [1, 30, 100])
 @pytest.mark.parametrize("delete", COUNTS)
 @on_simulated_cluster(shards=1)
-async def test_count_of_deleted_keys_is_marked_as_inexact_while_writes_are_stranded(
+async def test_count_of_deleted_keys_is_unknown_while_writes_are_stranded(
     cluster: SimulatedCluster, kv: AsyncClient, delete: str, stranded: int, in_session: bool
 ) -> None:
     """Two keys are in the log. A session's filter also matches keys that were never written."""
@@ -273,11 +286,11 @@ async def test_count_of_deleted_keys_is_marked_as_inexact_while_writes_are_stran
         origin = await strand(cluster, writer, *KEYS[:stranded])
         deleter: Any = kv.session(writer.token_text) if in_session else kv
         count = await COUNTS[delete](deleter, KEYS)
-        assert (count, count.exact) == (2, False)
+        assert count.estimate == 2
         await bring_back(cluster, origin)
         await asyncio.sleep(OUTAGE_S)
         count = await COUNTS[delete](deleter, KEYS)
-        assert (count, count.exact) == (0, True)
+        assert count == 0
 
 
 @pytest.mark.interpreted
@@ -290,7 +303,7 @@ async def test_count_of_deleted_keys_is_exact_on_a_healthy_cluster(
     writer: Any = kv.session() if in_session else kv
     await writer.put_many(dict.fromkeys(KEYS[:100], "v"), consistency="eventual")
     count = await COUNTS[delete](writer, KEYS)
-    assert (count, count.exact) == (100, True)
+    assert count == 100
 
 
 @pytest.mark.interpreted
@@ -306,13 +319,35 @@ async def test_count_is_inexact_while_a_delete_is_stranded(
     token = (await cluster.stub("n2").Delete(request, timeout=2)).served.session
     cluster.nodes["n2"].kill()
     session: Any = kv.session(token)
-    assert not (await COUNTS[delete](session, KEYS[:2])).exact
+    assert isinstance(await COUNTS[delete](session, KEYS[:2]), UnknownCount)
+
+
+USES: list[Callable[[Any], object]] = [
+    bool,
+    int,
+    range,
+    lambda count: count == 2,
+    lambda count: count != 2,
+    lambda count: count > 0,
+    lambda count: count + 1,
+    lambda count: sum([count]),
+    lambda count: count // 2,
+    round,
+]
+
+
+@pytest.mark.parametrize("use", USES)
+def test_unknown_count_can_be_printed_but_not_used(use: Callable[[Any], object]) -> None:
+    count = UnknownCount(2000)
+    assert (str(count), f"{count:,}") == ("about 2000", "about 2,000")
+    with pytest.raises(OutcomeUnknown, match=r"the keys were deleted.*`estimate`"):
+        use(count)
 
 
 @pytest.mark.interpreted
 @pytest.mark.parametrize("delete", COUNTS)
 @on_simulated_cluster(shards=1)
-async def test_exact_count_equals_a_strong_read_after_another_clients_tentative_value_was_read(
+async def test_count_equals_a_strong_read_after_another_clients_tentative_value_was_read(
     cluster: SimulatedCluster, kv: AsyncClient, delete: str
 ) -> None:
     await kv.put(KEYS[1], "v")
@@ -327,10 +362,29 @@ async def test_exact_count_equals_a_strong_read_after_another_clients_tentative_
     session: Any = kv.session(read.served.session)
     found = await session.count(prefix="key/", consistency="strong")
     count = await COUNTS[delete](session, KEYS[:2])
-    assert (found, count, count.exact) == (1, 1, True)
+    assert (found, count) == (1, 1)
     cluster.network.heal()
     await asyncio.sleep(OUTAGE_S)
     assert await kv.count(prefix="key/") == 0
+
+
+@on_simulated_cluster(shards=1)
+async def test_write_wins_against_a_change_that_its_session_has_only_watched(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    origin = next(name for name in cluster.nodes if name != cluster.leader().name)
+    session = kv.session()
+    async with session.watch("key") as changes:
+        cluster.cut_off(origin)
+        await kv.put("key", "watched")
+        assert await changes.next(OUTAGE_S) is not None
+    request = kv_pb2.PutRequest(
+        key=b"key", value=b"later", consistency=kv_pb2.CONSISTENCY_EVENTUAL, session=session.token
+    )
+    await cluster.stub(origin).Put(request, timeout=2)
+    cluster.network.heal()
+    await asyncio.sleep(2 * OUTAGE_S)
+    assert (await kv.get("key", default="")).text == "later"
 
 
 @pytest.mark.interpreted
@@ -346,7 +400,7 @@ async def test_eventual_prefix_deletion_finds_the_clients_own_writes(
             await kv.put(key, "v", consistency=consistency)
             routing.setattr(kv._context.router, "node_for", lambda *_: members["n3"])
             count = await kv.delete_prefix("key/", consistency="eventual")
-        assert (count, count.exact) == (1, False)
+        assert count == 1
     assert await kv.count(prefix="key/") == 0
 
 
