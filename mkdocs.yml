@@ -49,6 +49,7 @@ nav:
           - Troubleshooting: operations/troubleshooting.md
           - Free disk space: operations/disk_space.md
           - Replace a disk or a host: operations/disk_failure.md
+          - Grow the cluster: operations/grow.md
           - Move to a new cluster: operations/new_cluster.md
           - Several nodes on one host: operations/several_nodes.md
           - Uninstall: operations/uninstall.md
@@ -91,6 +92,7 @@ nav:
           - Eventual writes: protocols/eventual.md
           - Two-phase commit: protocols/two_phase_commit.md
           - Membership: protocols/members.md
+          - Splitting shards: protocols/split.md
           - Failure detection: protocols/failure_detection.md
           - Gossip: protocols/gossip.md
           - Storage: protocols/storage.md

@@ -36,6 +36,7 @@ BENCHMARKS = {
     "sdk": "the Python SDK compared with a grpcio stub for etcd",
     "security": "the cost of mutual TLS and of handshake storms",
     "shard-files": "one LMDB file for a node compared with one for each shard",
+    "split": "the pause, the cost and the gain of a split of the shards",
     "start": "the start time and disk use of a kvtesting node",
     "storage": "random writes on a large store and on a cloud volume, and catch-up, compared with etcd",
     "throughput": "throughput and latency through the async SDK",

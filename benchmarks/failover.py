@@ -106,7 +106,7 @@ async def run(playground: Playground, kills: int, writers: int) -> int:
         await task
         present = {item.key async for item in client.range(prefix="load/", keys_only=True, timeout=20)}
     lost = [key for key in load.acked if key not in present]
-    equal, _ = await asyncio.to_thread(checks.wait_for_convergence)
+    equal, _ = await asyncio.to_thread(checks.wait_for_convergence, playground.shards)
     print(machine())
     print(summary("kill to first acknowledged write", outages, "s"))
     print(summary("longest gap in the busy shard", gaps, "s"))

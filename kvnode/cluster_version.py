@@ -19,11 +19,11 @@ from kvnode import rules
 
 MIN_SUPPORTED: Final = 4
 """Release 0.1 and development builds had versions 1 to 3. Only their backups can be read."""
-MAX_SUPPORTED: Final = 4
+MAX_SUPPORTED: Final = 5
 UPGRADE_GUIDE: Final = "docs/operations/upgrade.md"
 NEW_COMMANDS: Final[dict[str, int]] = {}
 """The version that introduced each operation of `Command` which `MIN_SUPPORTED` does not have."""
-_EARLIER_DIGESTS: Final[dict[int, int]] = {}
+_EARLIER_DIGESTS: Final[dict[int, int]] = {4: 0x257D745F}
 """The digest of each supported version below `MAX_SUPPORTED`, from its `FORMAT` in tests/frozen/."""
 
 

@@ -48,6 +48,7 @@ class ErrorKind(StrEnum):
     RESPONSES = "responses"
     RESUME = "resume"
     SESSION_EXPIRED = "session_expired"
+    SPLIT = "split"
     TOO_LARGE = "too_large"
     TOO_MANY_OPERATIONS = "too_many_operations"
     TOO_MUCH_WORK = "too_much_work"
@@ -313,6 +314,34 @@ class StaleShardMap(KvnodeError):
     definite = True
     transient = True
     retry_after_ms = 0
+
+
+def split_in_progress(**metadata: object) -> StaleShardMap:
+    """Return the error for a request that has met the handover of a split. It must be planned again."""
+    return StaleShardMap(
+        "the cluster is switching to more shards, and the request had no effect; try again",
+        kind=ErrorKind.SPLIT,
+        **metadata,
+    )
+
+
+def watch_outdated_by_split(shards: int) -> SessionLost:
+    """Return the error that ends a watch of one shard after a split into `shards` shards.
+
+    An SDK that knows about splits resumes the watch in the children. An older one would retry
+    `split_in_progress` silently and forever, but it reports this error to the application.
+    """
+    return SessionLost(
+        f"the cluster has split its shards into {shards}; open the watch again with its resume token, and "
+        "upgrade the SDK so that it does this by itself",
+        kind=ErrorKind.SPLIT,
+        shards=shards,
+    )
+
+
+def is_split(error: KvnodeError) -> bool:
+    """Return True for an error of `split_in_progress`, also if it comes from another node."""
+    return error.metadata.get("kind") == ErrorKind.SPLIT
 
 
 class UnusableDirectory(Exception):

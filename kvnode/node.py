@@ -136,6 +136,9 @@ class Node:
             peers.connections,
             self.peer_handler,
             membership.replica_manager,
+            # These come last, because they release requests to the replicas of a new map.
+            membership.split_participant,
+            membership.split_coordinator,
         ]
 
     @property

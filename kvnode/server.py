@@ -204,6 +204,7 @@ def build_cluster_service(
             stored_shards=core.replica_set.stored,
             list_members=topology.list_members,
         ),
+        splits=node.membership.split_coordinator,
         transactions=TransactionAdmin(
             me=node.me.node,
             shard_map=core.shard_map,
@@ -288,9 +289,7 @@ def add_services(
     """
 
     def watch(requests: Any, context: Any) -> Any:
-        return serve_watches(
-            node.serving.watches, node.core.shard_map.shards, requests, context, CALLER.get().user
-        )
+        return serve_watches(node.serving.watches, requests, context, CALLER.get().user)
 
     safe: Any = DecodingServer(server)
     access = AccessService(

@@ -59,6 +59,9 @@ from kvnode.peer.transport import CheckedTransport, Transport
 from kvnode.protocol.failure_detection import FailureDetectionSettings, FailureDetector
 from kvnode.protocol.gossip import Gossip, GossipSettings
 from kvnode.protocol.placement.cluster_map import ClusterMap, peers_in
+from kvnode.resharding.coordinator import SplitCoordinator
+from kvnode.resharding.copy import CopyStorage
+from kvnode.resharding.participant import SplitParticipant
 from kvnode.routing.forwarder import Forwarder
 from kvnode.routing.leader_client import LeaderClient, send_in_task
 from kvnode.routing.local_replicas import LocalReplicas
@@ -86,7 +89,7 @@ from kvnode.runtime.shard_gc import ShardGc
 from kvnode.runtime.standing import StandingRecorder
 from kvnode.runtime.sweeper import Sweeper
 from kvnode.runtime.tombstone_retention import TombstoneRetention
-from kvnode.runtime.wal_replay import PEERS_RECORD, Identity, Recovered, replay
+from kvnode.runtime.wal_replay import MAP_RECORD, PEERS_RECORD, Identity, Recovered, replay
 from kvnode.scheduling.scheduler import Scheduler
 from kvnode.space.accounting import Space
 from kvnode.space.capacity import Layout, check_new_directory, layout_beside_data
@@ -139,6 +142,10 @@ def recover(
     check_new_directory(usage, layout, str(config.node.data_dir))
     wal = Wal(env.disk, layout.segment_bytes, layout.wal_bytes, env.stage_clock)
     recovered = replay(env.watch_replay(wal.recover()))
+    logged_map = recovered.cluster_map
+    recovered.follow_store(env.store)
+    if recovered.cluster_map is not None and recovered.cluster_map is not logged_map:
+        wal.write([NodeRecord(MAP_RECORD, recovered.cluster_map.SerializeToString())])
     cluster_map = load_cluster_map(config, recovered, first_map, wal, env.disk, env.new_uid)
     identity = next_incarnation(config, recovered, cluster_map, wal, env.rng.getrandbits(63) or 1)
     me = Origin(identity.node, identity.incarnation)
@@ -663,6 +670,8 @@ class Membership:
     replica_manager: ReplicaManager
     mover: ReplicaMover
     split_restore: SplitRestoreDetector
+    split_participant: SplitParticipant
+    split_coordinator: SplitCoordinator
 
 
 def build_membership(
@@ -690,25 +699,52 @@ def build_membership(
         refusing=lambda: heartbeats.rejecting_peers,
         prepare_version=partial(data_format.upgrade_to, env.disk),
         on_map=on_map,
+        check_split=lambda shards: coordinator.check(shards),
+        on_split=lambda: participant.on_committed(),
     )
+    replica_manager = ReplicaManager(
+        me=me,
+        replica_set=core.replica_set,
+        cluster_map=lambda: controller.map,
+        shard_map=core.shard_map,
+        driver=driver,
+        flusher=storage.flusher,
+        sweeper=storage.sweeper,
+        room=storage.space,
+        store=env.store,
+        store_worker=env.store_worker,
+        transport=transport,
+    )
+    participant: SplitParticipant = SplitParticipant(
+        me=me,
+        controller=controller,
+        replica_set=core.replica_set,
+        replica_manager=replica_manager,
+        router=serving.router,
+        coordinators=serving.two_phase.coordinators,
+        memory=core.memory,
+        is_receiving_snapshot=peers.snapshots.is_receiving,
+        storage=CopyStorage(
+            driver=driver,
+            disk=env.disk,
+            store=env.store,
+            worker=env.store_worker,
+            flusher=storage.flusher,
+            sweeper=storage.sweeper,
+            space=storage.space,
+            prefetcher=storage.prefetcher,
+            pacer=_pacer(core, SNAPSHOT_SHARE),
+        ),
+    )
+    coordinator: SplitCoordinator = SplitCoordinator(me, driver, controller, participant, transport)
     return Membership(
         controller=controller,
         addresses=Addresses(
             me, core.identity.uid, core.config, env.loop, core.detector, transport, core.shard_map, controller
         ),
-        replica_manager=ReplicaManager(
-            me=me,
-            replica_set=core.replica_set,
-            cluster_map=lambda: controller.map,
-            shard_map=core.shard_map,
-            driver=driver,
-            flusher=storage.flusher,
-            sweeper=storage.sweeper,
-            room=storage.space,
-            store=env.store,
-            store_worker=env.store_worker,
-            transport=transport,
-        ),
+        replica_manager=replica_manager,
+        split_participant=participant,
+        split_coordinator=coordinator,
         mover=ReplicaMover(driver, core.replica_set, core.detector, controller),
         split_restore=SplitRestoreDetector(
             me, lambda: controller.map, transport, env.loop, serving.proposer.set_refusal, env.on_fatal
@@ -738,6 +774,7 @@ def build_peer_handler(
             replication_pb2.RepairRequest: peers.scrubber.on_repair,
             members_pb2.JoinRequest: membership.controller.on_join,
             members_pb2.ChangeRequest: membership.controller.on_change,
+            members_pb2.SplitStepRequest: membership.split_participant.on_step,
         },
         relayed=relayed.handlers(),
         check=peers.validator.check_request,

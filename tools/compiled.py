@@ -224,6 +224,7 @@ SERVER = (
     "kvnode/shard/sequencer.py",
     "kvnode/shard/sequences.py",
     "kvnode/shard/staleness.py",
+    "kvnode/shard/split_rows.py",
     "kvnode/shard/state_machine.py",
     "kvnode/shard/superseded.py",
     "kvnode/shard/tombstone_archive.py",

@@ -264,8 +264,30 @@ class Router:
         self.map = new
         return True
 
+    def on_split(self, shards: int, epoch: int = 0) -> bool:
+        """Route by this number of shards if it is new, until a map names their nodes. Return True if so.
+
+        A client must not use the old number again, because its leases and positions are kept by shard.
+        """
+        old = self.map
+        if old is None or not old.shards or shards <= old.shards or shards % old.shards:
+            return False
+        new = ShardMap(cluster_pb2.TopologyResponse(epoch=max(old.epoch, epoch)))
+        new.address_of = old.address_of
+        new.nodes = old.nodes
+        new.directories = old.directories
+        new.down = old.down
+        new.leaders = old.leaders * (shards // old.shards)
+        new.replicas = old.replicas * (shards // old.shards)
+        new.terms = [0] * shards
+        new.groups = [NO_GROUP] * shards
+        self.map = new
+        return True
+
     def on_served(self, served: kv_pb2.Served) -> bool:
         """Update a shard's leader from a response. Return True if the map should be refreshed."""
+        if served.shards and self.on_split(served.shards, served.epoch):
+            return True
         shard_map = self.map
         shard: int = served.shard
         if shard_map is None or shard >= len(shard_map.leaders):

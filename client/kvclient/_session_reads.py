@@ -99,14 +99,17 @@ class SessionReads:
         """Return the session's `token`, moved back to where a watch of the keys of `request` must start."""
         watched = Span.of_key(request.key) if request.key else Span.of_bounds(request)
         starts: Positions = {}
+        positions = positions_of(token)
         for (span, next_page), read in reversed(self._reads.items()):
             if span.overlaps(watched):
                 _lower(starts, read.positions)
                 if read.is_full and not next_page and span.covers(watched):
-                    break  # This read has replaced all earlier knowledge of the watched keys.
+                    # This read has replaced all earlier knowledge of the watched keys. The position of
+                    # another shard may be from before a split, and would then count for its children.
+                    positions = [each for each in positions if each.shard in starts]
+                    break
         else:
             _lower(starts, self._floor)
-        positions = positions_of(token)
         for position in positions:
             if starts.get(position.shard, position.revision) < position.revision:
                 position.revision = starts[position.shard]

@@ -42,6 +42,16 @@ OnResponse = Callable[[kv_pb2.WatchResponse], None]
 OnEnd = Callable[[KvError], None]
 
 
+def _is_split(error: KvError) -> bool:
+    return error.metadata.get("kind") == "split"
+
+
+def shards_after_split(error: KvError) -> int:
+    """Return the new number of shards if a split has ended a watch, and otherwise 0."""
+    count = error.metadata.get("shards", "")
+    return int(count) if _is_split(error) and count.isdecimal() else 0
+
+
 class WatchStream(Protocol):
     """A `KV.Watch` RPC. Its methods neither block nor invoke callbacks before they return."""
 
@@ -72,6 +82,8 @@ class ShardWatch:
     sink: Sink
     is_patient: bool
     token: bytes
+    shards: int = 0
+    """The number of shards for which the watch was started, or 0 if its request does not state that."""
     link: _Link | None = None
     number: int = 0
     unread: int = 0
@@ -158,13 +170,20 @@ class WatchMultiplexer:
             self._waiting[watch] = -math.inf
 
     def add(
-        self, request: kv_pb2.WatchRequest, shard: int, credit: int, sink: Sink, *, is_patient: bool = True
+        self,
+        request: kv_pb2.WatchRequest,
+        shard: int,
+        credit: int,
+        sink: Sink,
+        *,
+        is_patient: bool = True,
+        token: bytes = b"",
     ) -> ShardWatch:
-        """Start a watch.
+        """Start a watch, after `token` or else after that of the request.
 
         With `is_patient` it retries indefinitely, and otherwise until all nodes have failed.
         """
-        watch = ShardWatch(request, shard, credit, sink, is_patient, request.resume)
+        watch = ShardWatch(request, shard, credit, sink, is_patient, token or request.resume, request.shards)
         self._attach(watch)
         return watch
 
@@ -320,7 +339,7 @@ class WatchMultiplexer:
             watch.denied_since = min(watch.denied_since, self._clock())
             is_final = self._clock() - watch.denied_since >= watch.denial_grace_s
         else:
-            is_final = isinstance(error, FINAL)
+            is_final = isinstance(error, FINAL) or shards_after_split(error) > 0
         if is_final:
             watch.sink.on_error(error)
         else:
@@ -339,7 +358,7 @@ class WatchMultiplexer:
             self._attach(watch)
         elif compacted is not None:
             watch.sink.on_error(compacted)
-        elif watch.is_patient:
+        elif watch.is_patient or any(map(_is_split, failed)):
             watch.rounds += 1
             pause = min(PAUSE_S_MAX, STEP_S * watch.rounds)
             self._waiting[watch] = self._clock() + pause * self._rng.uniform(0.5, 1.0)

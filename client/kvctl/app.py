@@ -45,6 +45,7 @@ COMMANDS = {
     "stats": "stats",
     "top": "top",
     "health": "health",
+    "split": "split",
     "latency": "latency",
     "ui": "ui",
     "report": "report",

@@ -11,6 +11,7 @@ from kvcommon.member_names import node_of
 from kvctl.cli.errors import NO_ANSWER, CliError, ExitCode, successes
 from kvctl.cli.format import count_text, enum_name, numbers_text
 from kvctl.cli.format_status import degraded_text, used_text
+from kvctl.split_advice import split_advice
 
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2
@@ -321,6 +322,7 @@ def evaluate_health(
     warnings = [*topology.warnings, *_member_warnings(members, heard)]
     warnings += _retention_warnings(successes(responses), leaders)
     warnings += _quarantine_warnings(successes(responses))
+    warnings += split_advice(topology, successes(responses))
     nodes: list[dict[str, Any]] = []
     for name, response in responses.items():
         lags = {number: leader.lag[name] for number, leader in leaders.items() if name in leader.lag}

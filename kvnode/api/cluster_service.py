@@ -20,6 +20,7 @@ from kvnode.api.transaction_admin import TransactionAdmin
 from kvnode.errors import KvnodeError
 from kvnode.grpc_status import abort
 from kvnode.observability.rpc import RpcInstrumentation, headers_of, make_current, trailers_of
+from kvnode.resharding.coordinator import SplitCoordinator
 
 Request = TypeVar("Request")
 Response = TypeVar("Response")
@@ -35,6 +36,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
     shards: ShardAdmin
     quarantine: QuarantineAdmin
     members: MembersAdmin
+    splits: SplitCoordinator
     transactions: TransactionAdmin
     diagnostics: DiagnosticsHandlers
     activity: ActivityHandler
@@ -136,6 +138,12 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
     async def Nodes(self, request: cluster_pb2.NodesRequest, context: Any) -> cluster_pb2.NodesResponse:
         """List the nodes with their shards and pending shard moves."""
         return await self._serve(self.members.nodes, request, context)
+
+    async def SplitStatus(
+        self, request: cluster_pb2.SplitStatusRequest, context: Any
+    ) -> cluster_pb2.SplitStatusResponse:
+        """Report the progress of a split, or what one would need."""
+        return await self._serve(self.splits.status, request, context)
 
     async def Compact(self, request: cluster_pb2.CompactRequest, context: Any) -> cluster_pb2.CompactResponse:
         """Start a compaction of this node's store."""

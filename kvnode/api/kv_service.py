@@ -28,7 +28,7 @@ from kvnode.codec.messages import (
     RangeRequest,
     TxnRequest,
 )
-from kvnode.errors import DeadlineExpired, KvnodeError
+from kvnode.errors import DeadlineExpired, InvalidRequest, KvnodeError, split_in_progress
 from kvnode.memory_budget import OPERATION_BYTES
 from kvnode.observability.rpc import RpcInstrumentation, trailers_of
 from kvnode.observability.spans import CONSISTENCIES
@@ -148,9 +148,19 @@ class KvService:
 
     def operation_for(self, request: KvRequest, context: RequestContext) -> Operation[bytes]:
         """Validate a request, and return its operation. Raise a `KvnodeError` if it is invalid."""
+        operation: Operation[bytes]
         if work := session.work_of(_token_of(request)):
-            return _InTurn(self.services, context, work, partial(self._operation_for, request, context))
-        return self._operation_for(request, context)
+            operation = _InTurn(self.services, context, work, partial(self._operation_for, request, context))
+        else:
+            try:
+                operation = self._operation_for(request, context)
+            except InvalidRequest:
+                if self.services.shard_map.is_frozen:  # It may name a shard that this node does not know yet.
+                    raise split_in_progress() from None
+                raise
+        if not isinstance(request, BatchRequest):  # Each operation of a batch is repeated by itself.
+            operation.recreate = partial(self.operation_for, request, context)
+        return operation
 
     def _operation_for(  # noqa: C901 - A dispatch.
         self, request: KvRequest, context: RequestContext
@@ -260,6 +270,7 @@ class _InTurn(Operation[bytes]):
         if not self.services.scheduler.has_room:
             self.defer("session token")
             return
+        self.check_layout()
         self.services.scheduler.charge(self._work)
         # `run` would retry after an error, but the operation has done so already.
         operation = self._create()
@@ -317,6 +328,7 @@ class _Request(Expiring):
         self._request: KvRequest | None = None
         self._operation: Step | None = None
         self._is_done = False
+        self._splits = service.services.shard_map.splits
 
     def queue(self, kind: str) -> None:
         """Wait for a turn behind the flow's requests of the same kind."""
@@ -380,6 +392,8 @@ class _Request(Expiring):
         request = self._request
         assert request is not None
         try:
+            if self._context.hops and self._splits != self._service.services.shard_map.splits:
+                raise split_in_progress()  # The other node may have sent one part of a range.
             operation = self._service.operation_for(request, self._context)
         except Exception as error:
             self.set_exception(error if isinstance(error, KvnodeError) else unexpected(error))

@@ -12,6 +12,7 @@ from kvnode import limits
 from kvnode.api.admission import AdmissionController
 from kvnode.api.methods import LeaseRequest
 from kvnode.api.validation import kv, lease
+from kvnode.errors import split_in_progress
 from kvnode.leases.router import LeaseRouter
 from kvnode.observability.rpc import make_current
 from kvnode.routing.proposer import Proposer
@@ -44,13 +45,15 @@ class LeaseHandlers:
         return await self.router.leases(request, context)
 
     def _validate(self, request: LeaseRequest) -> None:
+        if self.shard_map.is_frozen:  # A lease may be from a shard that this node does not know yet.
+            raise split_in_progress()
         if isinstance(request, kv_pb2.GrantRequest):
             lease.check_grant(request, self.shard_map)
         elif isinstance(request, kv_pb2.RenewRequest):
             lease.check_renew(request, self.shard_map)
         elif isinstance(request, kv_pb2.RevokeRequest):
             lease.check_leases("lease", [request.lease], self.shard_map)
-        else:
+        if not isinstance(request, kv_pb2.GrantRequest):
             kv.check_shard(request.shard, self.shard_map.shards)
 
     async def _renew(self, request: kv_pb2.RenewRequest, context: RequestContext) -> kv_pb2.RenewResponse:

@@ -96,6 +96,7 @@ class MembersAdmin:
             level_max=cluster_version.newest(),
             leader_zone=cluster_map.leader_zone,
             warnings=zone_warnings(cluster_map),
+            split_target=cluster_map.split.shards,
         )
         leaders = [self.router.leader_of(shard) for shard in range(len(cluster_map.shards))]
         for member in cluster_map.members:

@@ -14,7 +14,7 @@ from kvnode import rules
 from kvnode.errors import InvalidRequest
 from kvnode.peer.header import PeerHeaders
 from kvnode.protocol.failure_detection import FailureDetector
-from kvnode.protocol.placement.cluster_map import REMOVE, ClusterMap
+from kvnode.protocol.placement.cluster_map import HOLDS, REMOVE, ClusterMap
 from kvnode.protocol.placement.zones import zone_warnings
 from kvnode.routing.router import Router
 from kvnode.routing.shard_map import ShardMap
@@ -63,13 +63,18 @@ class TopologyHandlers:
     async def topology(self, request: cluster_pb2.TopologyRequest) -> cluster_pb2.TopologyResponse:
         """Return the shard map, with the leaders that this node knows."""
         shard_map = self.shard_map
+        cluster_map = self.cluster_map()
         response = cluster_pb2.TopologyResponse(
             epoch=shard_map.epoch,
             cluster_id=self.headers.cluster_id,
             members=self.list_members(),
             key_hash=KEY_HASH,
             hlc=self.hlc_now(),
-            warnings=zone_warnings(self.cluster_map()),
+            warnings=zone_warnings(cluster_map),
+            copies=cluster_map.copies,
+            hosts=sum(member.plan == HOLDS for member in cluster_map.members),
+            split_target=cluster_map.split.shards,
+            earlier_shards=[split.shards_before for split in cluster_map.splits],
         )
         for shard, replicas in enumerate(shard_map.replicas):
             replica = self.replicas.get(shard)

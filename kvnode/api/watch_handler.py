@@ -11,6 +11,7 @@ from kvnode.api.client_calls import sender_of
 from kvnode.api.validation import kv
 from kvnode.errors import InvalidRequest, KvnodeError, Overloaded
 from kvnode.grpc_status import abort
+from kvnode.routing.shard_map import ShardMap
 from kvnode.watch.manager import WatchManager
 from kvnode.watch.stream import Stream
 
@@ -27,20 +28,18 @@ class DeniedWatch(NamedTuple):
 
 
 async def serve_watches(
-    watches: WatchManager, shards: int, requests: AsyncIterator[kv_pb2.WatchRequest], call: Any, user: str
+    watches: WatchManager, requests: AsyncIterator[kv_pb2.WatchRequest], call: Any, user: str
 ) -> AsyncGenerator[bytes, None]:
     """Yield the serialized responses of one stream.
 
-    `shards` is the cluster's shard count. `user` is empty if the caller is not a user.
+    `user` is empty if the caller is not a user.
     """
     try:
         stream = watches.stream(user, call.peer(), sender_of(call))
     except KvnodeError as error:
         await abort(call, error)
         return
-    listener = watches.loop.create_task(
-        _listen(watches, stream, shards, requests), name="requests of watches"
-    )
+    listener = watches.loop.create_task(_listen(watches, stream, requests), name="requests of watches")
 
     def end(_: object) -> None:
         listener.cancel()
@@ -57,14 +56,14 @@ async def serve_watches(
 
 
 async def _listen(
-    watches: WatchManager, stream: Stream, shards: int, requests: AsyncIterator[kv_pb2.WatchRequest]
+    watches: WatchManager, stream: Stream, requests: AsyncIterator[kv_pb2.WatchRequest]
 ) -> None:
     count = 0
     try:
         async for request in requests:
             if isinstance(request, kv_pb2.WatchRequest):
                 await watches.wait_to_parse(request, stream.flow)
-            _handle(stream, shards, request)
+            _handle(stream, watches.shard_map, request)
             count += 1
             if count % REQUESTS_PER_ITERATION == 0:
                 await asyncio.sleep(0)
@@ -76,7 +75,7 @@ async def _listen(
     stream.half_close()
 
 
-def _handle(stream: Stream, shards: int, request: kv_pb2.WatchRequest | DeniedWatch) -> None:
+def _handle(stream: Stream, shard_map: ShardMap, request: kv_pb2.WatchRequest | DeniedWatch) -> None:
     """Handle one request. An error that is raised from here closes the whole stream."""
     if isinstance(request, kv_pb2.WatchRequest) and request.stop:
         stream.end(request.watch)
@@ -93,15 +92,15 @@ def _handle(stream: Stream, shards: int, request: kv_pb2.WatchRequest | DeniedWa
         )
     else:
         stream.admit_request()
-        _begin(stream, shards, request)
+        _begin(stream, shard_map, request)
 
 
-def _begin(stream: Stream, shards: int, request: kv_pb2.WatchRequest | DeniedWatch) -> None:
+def _begin(stream: Stream, shard_map: ShardMap, request: kv_pb2.WatchRequest | DeniedWatch) -> None:
     if isinstance(request, DeniedWatch):
         stream.end(request.watch, request.error)
     else:
         try:
-            kv.check_watch(request, shards)
+            kv.check_watch(request, shard_map)
             stream.begin(request)
         except KvnodeError as error:
             stream.end(request.watch, error)

@@ -130,6 +130,7 @@ class BackupCoordinator(Subsystem):
             for member in self.cluster_map().members
             if member.name == me or (member.uid and not self.detector.suspected(member.name))
         ]
+        shards = len(self.cluster_map().shards)
         try:
             hold_ms = request.hold_ms or HOLD_MS_DEFAULT
             leaders, unresolved = await self._pause_commits(backup_id, members, hold_ms)
@@ -149,6 +150,8 @@ class BackupCoordinator(Subsystem):
                 (vote for shard, name in leaders.items() for vote in responses[name].votes[shard].votes),
                 (commit for response in responses.values() for commit in response.commits),
             )
+            if shards != len(self.cluster_map().shards):  # The leaders may not have covered all keys.
+                raise Unavailable("the shards were split while the backup began; retry the backup")
         except BaseException:
             self._renew_or_release(backup_id, members, False)
             raise

@@ -138,7 +138,6 @@ class Salvage:
         """
         self._stop_before = stop_before or {}
         self._mark = mark
-        self._sources = sources
         if len({(source.identity.cluster_id, source.cluster_map.history) for source in sources}) > 1:
             nodes = ", ".join(f"{source.identity.node} of {source.identity.cluster_id}" for source in sources)
             raise UnusableDirectory(
@@ -146,6 +145,14 @@ class Salvage:
             )
         self._map = max((source.cluster_map for source in sources), key=lambda cluster_map: cluster_map.epoch)
         self._problems = [problem for source in sources for problem in source.problems]
+        for source in sources:
+            if source.cluster_map.splits != self._map.splits:
+                self._problems.append(
+                    f"The directory of {source.identity.node} is from before the last split, and is not "
+                    "used. If shards are missing, salvage it separately."
+                )
+        sources = [source for source in sources if source.cluster_map.splits == self._map.splits]
+        self._sources = sources
         numbers = range(len(self._map.shards))
         if unknown := [shard for shard in self._stop_before if shard not in numbers]:
             raise UnusableDirectory(
@@ -158,6 +165,7 @@ class Salvage:
             0 in self._shards
             and (logged := self._shards[0].machine.placement.cluster_map)
             and logged.epoch > self._map.epoch
+            and logged.splits == self._map.splits
         ):
             self._map = logged
         alive_ms = max(source.recovered.alive_ms for source in sources)

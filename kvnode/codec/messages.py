@@ -79,6 +79,7 @@ class Message(protobuf.Message):
         "protocol_version",
         "rules_digest",
         "sent_at",
+        "splits",
         "to_node",
         "trace",
         "type",
@@ -100,6 +101,7 @@ class Message(protobuf.Message):
         from_uid: str = "",
         history: int = 0,
         rules_digest: int = 0,
+        splits: int = 0,
         map_epoch: int = 0,
     ) -> None:
         self.id = id
@@ -114,6 +116,7 @@ class Message(protobuf.Message):
         self.from_uid = from_uid
         self.history = history
         self.rules_digest = rules_digest
+        self.splits = splits
         self.map_epoch = map_epoch
 
     def encode(self) -> bytes:
@@ -142,6 +145,8 @@ class Message(protobuf.Message):
             protobuf.write_fixed64(out, 11, self.history)
         if self.rules_digest:
             protobuf.write_uint32(out, 12, self.rules_digest)
+        if self.splits:
+            protobuf.write_uint32(out, 13, self.splits)
         if self.map_epoch:
             protobuf.write_uint64(out, 30, self.map_epoch)
         return out.getvalue()
@@ -185,6 +190,8 @@ class Message(protobuf.Message):
                 decoded.history = reader.fixed64()
             elif tag == 96:
                 decoded.rules_digest = reader.uint32()
+            elif tag == 104:
+                decoded.splits = reader.uint32()
             elif tag == 240:
                 decoded.map_epoch = reader.uint64()
             else:
@@ -2286,6 +2293,7 @@ class SessionPosition(protobuf.Message):
         "origins",
         "revision",
         "shard",
+        "shards",
         "synced",
         "voted",
         "voted_ordinal",
@@ -2307,6 +2315,7 @@ class SessionPosition(protobuf.Message):
         voted: int = 0,
         voted_ordinal: int = 0,
         awaited: list[AwaitedWrite] | None = None,
+        shards: int = 0,
     ) -> None:
         self.shard = shard
         self.revision = revision
@@ -2319,6 +2328,7 @@ class SessionPosition(protobuf.Message):
         self.voted = voted
         self.voted_ordinal = voted_ordinal
         self.awaited: list[AwaitedWrite] = [] if awaited is None else awaited
+        self.shards = shards
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -2344,6 +2354,8 @@ class SessionPosition(protobuf.Message):
             protobuf.write_uint32(out, 10, self.voted_ordinal)
         for awaited_item in self.awaited:
             protobuf.write_blob(out, 11, awaited_item.encode())
+        if self.shards:
+            protobuf.write_uint32(out, 12, self.shards)
         return out.getvalue()
 
     @staticmethod
@@ -2383,6 +2395,8 @@ class SessionPosition(protobuf.Message):
                 decoded.voted_ordinal = reader.uint32()
             elif tag == 90:
                 decoded.awaited.append(AwaitedWrite.read(reader, reader.enter()))
+            elif tag == 96:
+                decoded.shards = reader.uint32()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -3248,6 +3262,7 @@ class Served(protobuf.Message):
         "sequenced",
         "session",
         "shard",
+        "shards",
         "staleness_ms",
     )
 
@@ -3267,6 +3282,7 @@ class Served(protobuf.Message):
         sequenced: int = 0,
         sequence: int = 0,
         incarnation: int = 0,
+        shards: int = 0,
     ) -> None:
         self.node = node
         self.role = role
@@ -3281,6 +3297,7 @@ class Served(protobuf.Message):
         self.sequenced = sequenced
         self.sequence = sequence
         self.incarnation = incarnation
+        self.shards = shards
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -3310,6 +3327,8 @@ class Served(protobuf.Message):
             protobuf.write_uint64(out, 12, self.sequence)
         if self.incarnation:
             protobuf.write_uint64(out, 13, self.incarnation)
+        if self.shards:
+            protobuf.write_uint32(out, 14, self.shards)
         return out.getvalue()
 
     @staticmethod
@@ -3353,6 +3372,8 @@ class Served(protobuf.Message):
                 decoded.sequence = reader.uint64()
             elif tag == 104:
                 decoded.incarnation = reader.uint64()
+            elif tag == 112:
+                decoded.shards = reader.uint32()
             else:
                 raise UnusualEncoding
         reader.leave(end)
@@ -4534,6 +4555,7 @@ class RelayCall(protobuf.Message):
         "method",
         "nonblocking",
         "request",
+        "splits",
         "timeout_us",
         "traceparent",
         "tracestate",
@@ -4551,6 +4573,7 @@ class RelayCall(protobuf.Message):
         tracestate: str = "",
         nonblocking: bool = False,
         flow: str = "",
+        splits: int = 0,
     ) -> None:
         self.id = id
         self.method = method
@@ -4561,6 +4584,7 @@ class RelayCall(protobuf.Message):
         self.tracestate = tracestate
         self.nonblocking = nonblocking
         self.flow = flow
+        self.splits = splits
 
     def encode(self) -> bytes:
         out = BytesWriter()
@@ -4582,6 +4606,8 @@ class RelayCall(protobuf.Message):
             protobuf.write_boolean(out, 8, self.nonblocking)
         if self.flow:
             protobuf.write_text(out, 9, self.flow)
+        if self.splits:
+            protobuf.write_uint32(out, 10, self.splits)
         return out.getvalue()
 
     @staticmethod
@@ -4617,6 +4643,8 @@ class RelayCall(protobuf.Message):
                 decoded.nonblocking = reader.boolean()
             elif tag == 74:
                 decoded.flow = reader.text()
+            elif tag == 80:
+                decoded.splits = reader.uint32()
             else:
                 raise UnusualEncoding
         reader.leave(end)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, Self
 
@@ -175,7 +175,7 @@ class Cluster(Section):
     """The number of shards in a new or restored cluster. An existing cluster keeps its number.
 
     0 means one shard if there are at most `replication_factor` members, and otherwise two for each member.
-    If the cluster will grow beyond `replication_factor` nodes, set it to twice the planned number of nodes.
+    `kvctl split` raises the number later, and the setting then stays as it is.
     Each shard has its own leader, but a transaction across shards needs two-phase commit.
     """
     replication_factor: int = Field(default=3, ge=1, le=ACKS_MAX)
@@ -202,9 +202,9 @@ class Cluster(Section):
         """The number of shards with which these settings create a cluster. Its map has the actual number."""
         return self.shards or automatic_shards(len(self.members), self.replication_factor)
 
-    def is_shards_ignored(self, actual_shards: int) -> bool:
-        """Return True if `shards` is set, but the existing cluster has another number."""
-        return self.shards not in (0, actual_shards)
+    def is_shards_ignored(self, actual_shards: int, earlier_shards: Sequence[int]) -> bool:
+        """Return True if `shards` is set to a number that the cluster neither has nor had before a split."""
+        return self.shards not in (0, actual_shards, *earlier_shards)
 
     @property
     def addresses(self) -> dict[str, str]:

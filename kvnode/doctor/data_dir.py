@@ -120,6 +120,13 @@ class _TimeLimitedRecords:
         self.is_complete = True
 
 
+def _shards(recovered: Recovered) -> int:
+    """Return the number of shards. The identity has that of the last start, which a split may have raised."""
+    if recovered.cluster_map is not None and recovered.cluster_map.splits:
+        return len(recovered.cluster_map.shards)
+    return recovered.identity.shards if recovered.identity else 0
+
+
 def _check_identity(target: Target, recovered: Recovered) -> Finding:
     config = target.config
     identity = recovered.identity
@@ -136,8 +143,10 @@ def _check_identity(target: Target, recovered: Recovered) -> Finding:
     cluster = f"cluster {identity.cluster_id}"
     if not identity.node:
         return ok(IDENTITY, f"node {config.node.name}, which has not joined {cluster} yet")
-    if config.cluster.is_shards_ignored(identity.shards):
-        return ignored_shards(IDENTITY, config, identity.shards)
+    splits = recovered.cluster_map.splits if recovered.cluster_map is not None else ()
+    shards = _shards(recovered)
+    if config.cluster.is_shards_ignored(shards, [split.shards_before for split in splits]):
+        return ignored_shards(IDENTITY, config, shards)
     return ok(IDENTITY, f"node {identity.node} of {cluster}, incarnation {identity.incarnation}")
 
 
@@ -163,7 +172,8 @@ def _check_store(target: Target, recovered: Recovered) -> Finding:
     config = target.config
     path = os.path.join(target.path, STORE_NAME)
     with closing(LmdbStore(path, config.storage.store_size_bytes_max, is_read_only=True)) as store:
-        for shard in range(recovered.identity.shards if recovered.identity else 0):
+        recovered.follow_store(store)
+        for shard in range(_shards(recovered)):
             flushed = StateMachine.position(store.get(shard, META))
             recovered.shard(shard).log(
                 shard, flushed.index, flushed.term, config.replication.entries_retained

@@ -97,7 +97,7 @@ def assess_peer(config: Config, name: str, answer: ProbeOutcome) -> Finding:
     if answer.version.startswith("0.1."):
         advice = f"Install the release that the peer runs. To upgrade the cluster, see {UPGRADE_GUIDE}"
         return problem(title, f"{what}; it cannot form a cluster with {__version__}", advice)
-    if config.cluster.is_shards_ignored(answer.shards):
+    if config.cluster.is_shards_ignored(answer.shards, answer.earlier_shards):
         return ignored_shards(title, config, answer.shards, where)
     if answer.version != __version__:
         advice = "Different releases work together during a rolling upgrade"

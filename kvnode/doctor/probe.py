@@ -60,6 +60,8 @@ class ProbeResult(NamedTuple):
     """The name and "host:port" of each node that can reach the probed node but is unreachable from it."""
     split_restore: str = ""
     """The node's report that another cluster has the same id, with repair advice. Normally empty."""
+    earlier_shards: tuple[int, ...] = ()
+    """The number of shards before each split."""
 
 
 class ProbeFailure(NamedTuple):
@@ -155,6 +157,7 @@ async def _query_node(
             for name, address in sorted(status.unreachable_peers.items())
         ),
         status.split_restore[:REPORT_MAX],
+        tuple(topology.earlier_shards),
     )
 
 

@@ -90,7 +90,7 @@ def _redundancy(config: Config) -> Iterator[Finding]:
             f"cluster.shards is {cluster.shards} for {members} nodes: that is too few to spread the writes "
             "evenly"
         )
-        advice = f"Set it to {advised} or more before the first start; it cannot be changed later"
+        advice = f"Set it to {advised} or more before the first start, or run kvctl split afterwards"
         yield warning(NAME, found, advice)
 
 

@@ -81,7 +81,9 @@ class Handlers:
         if lease := find_lease(expiry, keyspace, etcd_id, request):
             check_migrated_lease(expiry, lease, request)
             granted_s = expiry.leases.active[lease].ttl_ms // 1000
-            renewed = await self.lease_handlers.serve(kv_pb2.RenewRequest(leases=[lease]), context)
+            # After a split, the copies of the lease in other shards have no keys, and may expire.
+            renewal = kv_pb2.RenewRequest(leases=[lease], shard=replica.shard)
+            renewed = await self.lease_handlers.serve(renewal, context)
             assert isinstance(renewed, kv_pb2.RenewResponse)
             ttl_s = 0 if renewed.ended else granted_s
         header = header_of(replica, keyspace, request.member)

@@ -228,6 +228,12 @@ class KeyspaceWrite(StrongWrite):
         else:
             super().fail(error)
 
+    def on_recreate(self) -> None:
+        """Leave it to the new operation to add the deleted keys."""
+        if self._adds_deleted_keys:
+            self._adds_deleted_keys = False
+            self._write.omits_deleted_keys = False
+
     def on_end(self, error: BaseException | None) -> None:
         """Release the request id."""
         if self._own_id is not None:

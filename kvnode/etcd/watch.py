@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -49,7 +50,7 @@ from kvnode.etcd.watcher import Changes, KeyspaceWatcher, filter_of
 from kvnode.grpc_status import CODES
 from kvnode.shard.keyspace.history import ACTIVE, Keyspace, state_error
 from kvnode.shard.keyspace.requests import NO_END
-from kvnode.types import Seconds
+from kvnode.types import Seconds, Shard
 from kvnode.watch.event_batch import RESPONSE_US, VISIT_US, Budget
 from kvnode.watch.output import ROUND_SIZE_BYTES_MAX, StreamOutput
 
@@ -131,7 +132,6 @@ class WatchStream:
         self._authorization = authorization
         self._backend = session.backend
         self._manager = session.backend.watches
-        self._shard = self._backend.shard_map.shard_of(prefix_of(self._backend.keyspace))
         user = authorization.caller.user
         self._flow = user or session.address
         assert session.sender is not None
@@ -147,6 +147,10 @@ class WatchStream:
         self._progress_wanted = 0
         self._progress_timer: asyncio.TimerHandle | None = None
         self._notify_timer = self._backend.loop.call_later(PROGRESS_NOTIFY_INTERVAL, self._notify_progress)
+
+    @property
+    def _shard(self) -> Shard:
+        return self._backend.shard_map.shard_of(prefix_of(self._backend.keyspace))
 
     # ---- requests ------------------------------------------------------------------------------------------
 
@@ -260,19 +264,7 @@ class WatchStream:
 
     def _add(self, watch: Watch) -> None:
         self._manager.check_limits(1, watch.size_bytes, self._flow, is_resumed=watch.asked.start_revision > 0)
-        group = self._manager.watcher_group(self._shard)
-        keyspace = self._local_keyspace()
-        if group is not None and keyspace is not None:
-            watch_filter = filter_of(self._backend.keyspace, watch.asked)
-            reader = KeyspaceWatcher(
-                group, keyspace, watch_filter, watch.first_revision, watch.wake, self._flow
-            )
-            if self._session.requires_leader:
-                reader.staleness_max = NO_LEADER_AFTER
-                group.fresh_at = max(group.fresh_at, self._backend.loop.time() - NO_LEADER_AFTER / 2)
-            watch.reader = reader
-        else:
-            watch.reader = self._remote_reader(watch)
+        watch.reader = self._reader(watch)
         if not watch.id:
             while self._next_id in self._watches:
                 self._next_id += 1
@@ -281,6 +273,21 @@ class WatchStream:
         self._watches[watch.id] = watch
         self._manager.count_watches(1, watch.size_bytes, self._flow)
         watch.wake()
+
+    def _reader(self, watch: Watch) -> KeyspaceWatcher | RemoteWatcher:
+        """Return a reader from the watch's start revision on, of the local replica if there is one."""
+        group = self._manager.watcher_group(self._shard)
+        keyspace = self._local_keyspace()
+        if group is None or keyspace is None:
+            return self._remote_reader(watch)
+        watch_filter = filter_of(self._backend.keyspace, watch.asked)
+        reader = KeyspaceWatcher(
+            group, keyspace, watch_filter, watch.asked.start_revision, watch.wake, self._flow
+        )
+        if self._session.requires_leader:
+            reader.staleness_max = NO_LEADER_AFTER
+            group.fresh_at = max(group.fresh_at, self._backend.loop.time() - NO_LEADER_AFTER / 2)
+        return reader
 
     def _remote_reader(self, watch: Watch) -> RemoteWatcher:
         return RemoteWatcher(self._session, self.output.claim, watch.asked, self._header, watch.wake)
@@ -400,11 +407,17 @@ class WatchStream:
     def _on_failed(self, watch: Watch, error: KvnodeError) -> None:
         reader = watch.reader
         if isinstance(error, StaleShardMap | CorruptRow) and isinstance(reader, KeyspaceWatcher):
-            # The shard has moved to other nodes, or its replica here is being repaired.
+            # The shard has moved to other nodes or was split, or its replica here is being repaired.
             watch.asked.start_revision = reader.revision + 1
             reader.close()
             self.output.due.pop(watch, None)
             watch.reader = self._remote_reader(watch)
+            if isinstance(error, StaleShardMap) and self._local_keyspace() is not None:
+                with suppress(Overloaded):
+                    local = self._reader(watch)
+                    watch.reader.close()
+                    watch.reader = local
+                    watch.wake()
             return
         self._manager.ended[error.reason] += 1
         if not isinstance(error, KeyspaceError | InvalidRequest):

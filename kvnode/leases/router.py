@@ -15,9 +15,10 @@ from kvapi.v1 import kv_pb2
 from kvcommon.lease_ids import shard_of_lease
 from kvnode import limits, rules
 from kvnode.codec.messages import Command, GrantCommand, RevokeCommand
-from kvnode.errors import CorruptRow, KvnodeError, OutcomeUnknown, Overloaded
+from kvnode.errors import CorruptRow, KvnodeError, OutcomeUnknown, Overloaded, split_in_progress
 from kvnode.leases.lessor import Lessor
 from kvnode.observability.stages import REPLY, SHARD_READS, WAL_QUEUE
+from kvnode.protocol.placement.split import children_of
 from kvnode.routing.coroutines import propose, result_of
 from kvnode.routing.operation import FindLeader, Services
 from kvnode.runtime.request_context import RequestContext
@@ -101,20 +102,38 @@ class LeaseRouter:
         )
 
     async def renew(self, request: kv_pb2.RenewRequest, context: RequestContext) -> kv_pb2.RenewResponse:
-        """Renew leases with the next `Lessor` entry of each of their shards."""
-        parts: dict[Shard, list[int]] = {}
-        for lease in dict.fromkeys(request.leases):
-            parts.setdefault(shard_of_lease(lease), []).append(lease)
-        requests = {shard: kv_pb2.RenewRequest(leases=leases) for shard, leases in parts.items()}
-        for expected in request.keys:
-            if (part := requests.get(shard_of_lease(expected.lease))) is not None:
-                part.keys.append(expected)
-        responses = await self._at_leaders(requests, self._renew, context)
+        """Renew leases with the next `Lessor` entry of each of their shards.
+
+        A lease from before a split has a copy in each child of its shard. The entry node renews all of them,
+        and reports the lease as ended if any one has ended (invariant 19).
+        """
+        if request.HasField("shard"):
+            return await self._at_leader(request.shard, self._renew, request, context)
+        splits = self.router.map.splits
+        homes = {lease: [shard_of_lease(lease)] for lease in request.leases}
+        responses = await self._at_leaders(_renewals(request, homes), self._renew, context)
+        self._check_layout(splits)
+        copies = {
+            lease: self._copies_of(lease, shared)
+            for response in responses
+            for lease, shared in sorted(response.shared.items())
+        }
+        if copies:
+            responses += await self._at_leaders(_renewals(request, copies), self._renew, context)
+            self._check_layout(splits)
         return kv_pb2.RenewResponse(
-            ended=[lease for response in responses for lease in response.ended],
+            ended=dict.fromkeys(lease for response in responses for lease in response.ended),
             key_changed=[lease for response in responses for lease in response.key_changed],
             served=responses[0].served,
         )
+
+    def _copies_of(self, lease: int, shared: int) -> Sequence[Shard]:
+        """Return the other shards that have a lease which was granted among `shared` shards."""
+        return children_of(shard_of_lease(lease), shared, self.router.map.shards)[1:]
+
+    def _check_layout(self, splits: int) -> None:
+        if splits != self.router.map.splits:
+            raise split_in_progress()
 
     async def _renew(
         self, replica: Replica, request: kv_pb2.RenewRequest, context: RequestContext
@@ -133,10 +152,21 @@ class LeaseRouter:
         rest = [lease for lease in request.leases if lease not in renewed]
         renewed |= await self._renew_active(replica, rest, context) or set()
         ended = [lease for lease in rest if lease not in renewed]
-        keys = [key for key in request.keys if key.lease in renewed]
+        self.local.check_hosted(replica)  # After a split, the entry has renewed only one of the copies.
+        active = replica.machine.expiry.leases.active
+        shared = {
+            lease: active[lease].shared for lease in renewed if lease in active and active[lease].shared
+        }
+        shard_map = self.router.map
+        keys = [
+            each
+            for each in request.keys
+            if each.lease in renewed
+            and (each.lease not in shared or shard_map.shard_of(each.key) == replica.shard)
+        ]
         changed = await self._changed_keys(replica, keys, context) if keys else []
         served = self.local.served(replica, STRONG)
-        return kv_pb2.RenewResponse(ended=ended, key_changed=changed, served=served)
+        return kv_pb2.RenewResponse(ended=ended, key_changed=changed, shared=shared, served=served)
 
     async def _changed_keys(
         self, replica: Replica, keys: Sequence[kv_pb2.LeasedKey], context: RequestContext
@@ -186,11 +216,33 @@ class LeaseRouter:
 
     async def revoke(self, request: kv_pb2.RevokeRequest, context: RequestContext) -> kv_pb2.RevokeResponse:
         """Revoke a lease and delete its keys, which may take several log entries."""
-        return await self._at_leader(shard_of_lease(request.lease), self._revoke, request, context)
+        if request.HasField("shard") or context.hops:
+            shard = request.shard if request.HasField("shard") else shard_of_lease(request.lease)
+            return await self._at_leader(shard, self._revoke, request, context)
+        splits = self.router.map.splits
+        home = shard_of_lease(request.lease)
+        response = await self._at_leader(home, self._revoke, request, context)
+        if not response.shared:
+            return response
+        # The shard in the id goes last, because a retry learns only from it that there are copies.
+        for shards in (self._copies_of(request.lease, response.shared), [home]):
+            self._check_layout(splits)
+            parts = {
+                shard: kv_pb2.RevokeRequest(
+                    lease=request.lease, allowed_prefixes=request.allowed_prefixes, shard=shard
+                )
+                for shard in shards
+            }
+            response = (await self._at_leaders(parts, self._revoke, context))[0]
+        return response
 
     async def _revoke(
         self, replica: Replica, request: kv_pb2.RevokeRequest, context: RequestContext
     ) -> kv_pb2.RevokeResponse:
+        if self.router.map.splits and not request.HasField("shard"):
+            state = replica.machine.expiry.leases.active.get(request.lease)
+            if state is not None and state.shared:
+                return kv_pb2.RevokeResponse(shared=state.shared)
         command = Command(
             revoke=RevokeCommand(lease=request.lease, allowed_prefixes=list(request.allowed_prefixes))
         )
@@ -227,10 +279,14 @@ class LeaseRouter:
         """List one page of leases, with a strong read of each shard."""
         shards = [request.shard] if request.HasField("shard") else range(self.router.map.shards)
         requests = {shard: kv_pb2.LeasesRequest(after=request.after, shard=shard) for shard in shards}
+        splits = self.router.map.splits
         responses = await self._at_leaders(requests, self._leases, context)
-        found = sorted(
-            (info for response in responses for info in response.leases), key=lambda info: info.lease
-        )
+        self._check_layout(splits)
+        merged: dict[int, kv_pb2.LeaseStatus] = {}
+        for info in (info for response in responses for info in response.leases):
+            if (first := merged.setdefault(info.lease, info)) is not info:
+                first.keys.extend(info.keys[: KEYS_LISTED - len(first.keys)])
+        found = [merged[lease] for lease in sorted(merged)]
         return kv_pb2.LeasesResponse(
             leases=found[: limits.LEASES_PAGE_MAX], count=sum(response.count for response in responses)
         )
@@ -248,7 +304,8 @@ class LeaseRouter:
         expiry = replica.machine.expiry
         ids = sorted(expiry.leases.active)
         lease_time_ms = max(replica.lease_time_ms(), expiry.lease_time_ms)
-        response = kv_pb2.LeasesResponse(count=len(ids))
+        copies = sum(shard_of_lease(lease) != replica.shard for lease in ids) if self.router.map.splits else 0
+        response = kv_pb2.LeasesResponse(count=len(ids) - copies)
         first = bisect_right(ids, request.after)
         for lease in ids[first : first + limits.LEASES_PAGE_MAX]:
             state = expiry.leases.active[lease]
@@ -257,3 +314,19 @@ class LeaseRouter:
                 lease=lease, ttl_ms=state.ttl_ms, left_ms=max(0, state.expires - 1 - lease_time_ms), keys=keys
             )
         return response
+
+
+def _renewals(
+    request: kv_pb2.RenewRequest, shards: Mapping[int, Sequence[Shard]]
+) -> dict[Shard, kv_pb2.RenewRequest]:
+    """Return a request for each shard, given the shards in which each lease is to be renewed."""
+    parts: dict[Shard, kv_pb2.RenewRequest] = {}
+    for lease, holders in shards.items():
+        for shard in holders:
+            if shard not in parts:
+                parts[shard] = kv_pb2.RenewRequest(shard=shard)
+            parts[shard].leases.append(lease)
+    for expected in request.keys:
+        for shard in shards.get(expected.lease, ()):
+            parts[shard].keys.append(expected)
+    return parts

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from typing import Any
@@ -98,6 +98,10 @@ class ClusterMapController(Subsystem):
     prepare_version: Callable[[int], bool]
     """Upgrades this node's data directory for a cluster version. Returns False if the disk is full."""
     on_map: Callable[[ClusterMap], None]
+    check_split: Callable[[int], Awaitable[object]]
+    """Raises `ChangeRefused` unless all members can take part in a split into that many shards."""
+    on_split: Callable[[], None]
+    """Starts to switch this node to the shards of `later_map`, and then calls `complete_split`."""
 
     def __post_init__(self) -> None:
         self._loop = self.driver.loop
@@ -110,6 +114,8 @@ class ClusterMapController(Subsystem):
         self._changes_in_flight: dict[object, None] = {}
         self._written: asyncio.Future[None] | None = None
         """Done when the latest adopted map is on the disk."""
+        self.later_map: ClusterMap | None = None
+        """The newest map with more shards. It is adopted only after this node has switched to them."""
         self._changing = asyncio.Lock()
         self._backup_records = TokenBucket()
         self._needs_no_moves: tuple[int, list[NodeName]] | None = None
@@ -126,6 +132,27 @@ class ClusterMapController(Subsystem):
         """Switch to `cluster_map` if it is newer than the current map, and start writing it to disk."""
         if cluster_map.epoch <= self.map.epoch:
             return
+        if len(cluster_map.splits) > len(self.map.splits) and member_with(cluster_map, self.headers.uid):
+            if self.later_map is None or self.later_map.epoch < cluster_map.epoch:
+                self.later_map = cluster_map
+                self.on_split()
+        else:
+            self._switch_to(cluster_map)
+
+    def complete_split(self, committed: ClusterMap) -> None:
+        """Adopt the map that has committed a split, and then any later one. The node has switched."""
+        later = self.later_map
+        self.later_map = None
+        self._switch_to(committed)
+        if later is not None:
+            self.adopt(later)
+
+    async def until_stored(self) -> None:
+        """Wait until the current map is on the disk."""
+        if self._written is not None:
+            await asyncio.shield(self._written)
+
+    def _switch_to(self, cluster_map: ClusterMap) -> None:
         self.map = cluster_map
         # Drop the candidates that have joined, so that they do not reappear if they are removed later.
         self.join_candidates()
@@ -155,12 +182,12 @@ class ClusterMapController(Subsystem):
         if replica is None:
             return
         self._adopt_applied(replica)
-        if self._is_leader:
+        if self.is_leader:
             self._broadcast()
             self._remove_dead_members()
             if self.map.restoring and changes.restored(self.map) is not self.map:
                 self._start_change("restored", self._change_everywhere(changes.restored))
-            if not self._changing.locked():
+            if not self._changing.locked() and not self.map.HasField("split"):
                 self._maybe_start_moves()
         else:
             self._peer_epochs.clear()
@@ -171,17 +198,18 @@ class ClusterMapController(Subsystem):
         if inputs == self._needs_no_moves:
             return
         if moves := next_moves(self.map, healthy):
-            self._start_change("moves", self._change(partial(_with_moves, epoch=self.map.epoch, moves=moves)))
+            self._start_change("moves", self.change(partial(_with_moves, epoch=self.map.epoch, moves=moves)))
         else:
             self._needs_no_moves = inputs
 
     @property
-    def _is_leader(self) -> bool:
+    def is_leader(self) -> bool:
         """True if this node leads shard 0 and has applied every committed map."""
         replica = self.services.local.replicas.get(0)
         return (
             replica is not None
-            and replica.takes_proposals
+            and replica.takes_maps
+            and self.later_map is None
             and leader.has_committed_in_term(replica.raft)
             and replica.applied >= replica.raft.term_start_index
         )
@@ -212,7 +240,7 @@ class ClusterMapController(Subsystem):
                 f"{awaited[0]} stopped answering during its removal, and may have the only copy of eventual "
                 f"writes: start it, or discard them with kvctl node remove {awaited[0]} --lost"
             )
-        if not self._is_leader:
+        if not self.is_leader:
             return ""
         healthy = self._healthy_members()
         unhealthy = [
@@ -272,7 +300,7 @@ class ClusterMapController(Subsystem):
         return [name for name, is_reached in zip(names, reached, strict=True) if not is_reached]
 
     async def _exchange_with(self, name: NodeName) -> bool:
-        request = members_pb2.JoinRequest(map=self.map)
+        request = members_pb2.JoinRequest(map=self.later_map or self.map)
         try:
             response = await self.transport.call(name, request, SEND_TIMEOUT)
             if node_of(response.message.from_node) != node_of(name):
@@ -295,8 +323,8 @@ class ClusterMapController(Subsystem):
                 self.adopt(request.map)
                 # The response confirms a revocation, so the map must be durable, even if a heartbeat
                 # delivered it first.
-                if self._written is not None and not self.driver.out_of_space:
-                    await asyncio.shield(self._written)
+                if not self.driver.out_of_space:
+                    await self.until_stored()
         elif member_with(self.map, header.from_uid) is None:
             candidate = JoinCandidate(header.from_uid, request.address, request.zone)
             self._candidates[header.from_node] = candidate, self._loop.time()
@@ -340,7 +368,7 @@ class ClusterMapController(Subsystem):
     def _remove_dead_members(self) -> None:
         for name in changes.removable_members(self.map):
             if name not in self._live_members() and name not in self._awaited_members():
-                self._start_change(f"forget {name}", self._change(partial(changes.departed, name=name)))
+                self._start_change(f"forget {name}", self.change(partial(changes.departed, name=name)))
 
     # ---- changing the map ----------------------------------------------------------------------------------
 
@@ -387,7 +415,7 @@ class ClusterMapController(Subsystem):
             NotLeader: This node does not lead shard 0.
             ChangeRefused: The change is invalid or unsafe.
         """
-        if not self._is_leader:
+        if not self.is_leader:
             replica = self.services.local.replicas.get(0)
             current = replica.raft.leader if replica else self.map.shards[0].now.voters[0]
             raise NotLeader(
@@ -399,6 +427,9 @@ class ClusterMapController(Subsystem):
         kind = request.WhichOneof("change")
         if request.wish.HasField("finish_upgrade"):
             await self._prepare_upgrade()
+        if request.wish.HasField("shards") and not self.map.HasField("split"):
+            rbac.check_admin(self.map.access, request.by)
+            await self.check_split(request.wish.shards)
 
         def make(current: ClusterMap) -> ClusterMap:
             if kind == "admission":
@@ -422,7 +453,7 @@ class ClusterMapController(Subsystem):
             # Commit even an unchanged map, so that a partitioned leader cannot answer from a stale one.
             return decision.map if decision.map.epoch > current.epoch else successor(current)
 
-        changed = await self._change(make)
+        changed = await self.change(make)
         if kind == "wish":
             logger.info("membership changed", change=result.decided, epoch=changed.epoch)
         result.epoch = changed.epoch
@@ -458,7 +489,7 @@ class ClusterMapController(Subsystem):
         return result
 
     async def _change_everywhere(self, make: Callable[[ClusterMap], ClusterMap]) -> list[NodeName]:
-        await self._change(make)
+        await self.change(make)
         return await self.exchange()
 
     async def _prepare_upgrade(self) -> None:
@@ -509,13 +540,15 @@ class ClusterMapController(Subsystem):
             if response.level_max < version:
                 raise ChangeRefused(f"{name} does not run the new release yet: upgrade and restart it first")
 
-    async def _change(self, make: Callable[[ClusterMap], ClusterMap]) -> ClusterMap:
+    async def change(self, make: Callable[[ClusterMap], ClusterMap]) -> ClusterMap:
         """Commit `make(latest map)` to shard 0 and return it. Retry if another change commits first."""
         until = self._loop.time() + CHANGE_TIMEOUT
         async with self._changing:
             while True:
                 replica = self.services.local.replicas.get(0)
-                if replica is None or not self._is_leader:
+                if replica is not None:
+                    self._adopt_applied(replica)  # The old shard 0 takes no map after that of a split.
+                if replica is None or not self.is_leader:
                     raise NoLeader(f"{self.headers.me} no longer leads shard 0; try again", shard=0)
                 current = replica.machine.placement.cluster_map or self.map
                 next_map = make(current)
@@ -534,7 +567,7 @@ class ClusterMapController(Subsystem):
 
 def _with_moves(current: ClusterMap, epoch: int, moves: Any) -> ClusterMap:
     """Return the map with the moves that were planned for `epoch`. In a later map they could be unsafe."""
-    if current.epoch != epoch:
+    if current.epoch != epoch or current.HasField("split"):
         return current
     next_map = successor(current)
     for move in moves:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import structlog
 
+from kvnode import cluster_version
 from kvnode.config.settings import Config
 from kvnode.errors import UnusableDirectory
 from kvnode.membership.bootstrap import NoCluster
@@ -45,7 +46,8 @@ def load_cluster_map(
     stored.expect(config.cluster.id, config.node.name, str(config.node.data_dir))
     if recovered.cluster_map is not None:
         recovered.standing.check(recovered.cluster_map.history)
-        data_format.upgrade_to(disk, data_format.VERSION)  # The digest may be lost, or may not have fit.
+        # The file or its digest may be lost, and the segments may still have an earlier version than the map.
+        data_format.upgrade_to(disk, min(recovered.cluster_map.level, cluster_version.newest()))
         return recovered.cluster_map
     if stored.node:
         raise UnusableDirectory(
@@ -66,7 +68,7 @@ def next_incarnation(
     stored = recovered.identity
     assert stored is not None
     shards = len(cluster_map.shards)
-    if config.cluster.is_shards_ignored(shards):
+    if config.cluster.is_shards_ignored(shards, [split.shards_before for split in cluster_map.splits]):
         logger.warning(
             "cluster.shards is ignored, because it applies only to a new cluster; remove the setting",
             configured=config.cluster.shards,

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 import structlog
@@ -23,7 +23,7 @@ import structlog
 from kvapi.v1 import replication_pb2
 from kvnode import limits, rules
 from kvnode.config.settings import Config
-from kvnode.errors import CorruptRow, KvnodeError, NoLeader
+from kvnode.errors import CorruptRow, KvnodeError, NoLeader, split_in_progress
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.placement.cluster_map import ClusterMap, peers_in, replicas_of
 from kvnode.protocol.raft.core import RaftSettings
@@ -37,6 +37,7 @@ from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.wal_replay import FORMER_RECORD, Recovered, ShardRecovery, encode_floors
 from kvnode.runtime.worker import Worker
 from kvnode.shard.budget import WorkMeter, read_cost
+from kvnode.shard.event_buffer import EventBuffer
 from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import META, after_prefix
@@ -146,6 +147,7 @@ class ReplicaSet:
         else:
             replica.take_over_pending(former)
         replica.restore_pending(recovery.eventual, now)
+        replica.raft.is_frozen = self._map.is_frozen
 
     def _has_leftover_data(self, shard: Shard, recovery: ShardRecovery) -> bool:
         """Return True if the disk still has data of the shard, as it does after an interrupted removal."""
@@ -220,6 +222,9 @@ class ReplicaManager(Subsystem):
         peers = peers_in(cluster_map, self.me)
         for replica in self._replicas.values():
             replica.pending_writes.set_peers(peers)
+            if replica.raft.is_frozen != cluster_map.split.is_frozen:
+                replica.raft.is_frozen = cluster_map.split.is_frozen
+                self.driver.wake(replica.shard)
             self.replica_set.maybe_serve(replica)
 
     async def stop(self) -> None:
@@ -249,6 +254,34 @@ class ReplicaManager(Subsystem):
         logger.info("replica added", shard=shard)
         self.driver.wake(shard)
         return True
+
+    def replace_by_children(self, committed: ClusterMap, events: Mapping[Shard, EventBuffer]) -> None:
+        """Close all replicas, and open the shards of `events`, to which the store has just switched.
+
+        The caller must adopt `committed`, the map of that split, before anything else runs.
+        """
+        replica_set = self.replica_set
+        first_term = committed.splits[-1].first_term
+        error = split_in_progress()
+        replica_set.serving.clear()
+        earlier = {shard: HardState(each.raft.term, each.raft.vote) for shard, each in self._replicas.items()}
+        for shard, parent in list(self._replicas.items()):
+            parent.fail_waiters(error, is_last_word=True)
+            parent.waiters.close(error)
+            self.driver.forget(shard)
+        for shard, inherited in events.items():
+            # An old shard may have held an election since its vote, and a term never decreases.
+            before = earlier.get(shard, HardState())
+            state = before if before.term >= first_term else HardState(first_term)
+            self.driver.write_hard_state(shard, state.term, state.vote)
+            replica_set.open(shard, committed.shards[shard].now.voters, ShardRecovery(hard_state=state))
+            child = self._replicas[shard]
+            child.room = self.room
+            child.raft.is_frozen = False
+            child.raft.on_disk_full(self.driver.out_of_space)
+            child.inherit(inherited, before.term < first_term, self._loop.time())
+            self.sweeper.sweep(shard)
+            self.driver.wake(shard)
 
     def remove_replica(self, shard: Shard) -> None:
         """Stop serving a shard, and delete its replica in the background.

@@ -83,9 +83,11 @@ def read_survivor(wal: Wal, store: Store, path: str) -> Survivor:
     recovered = replay(wal.recover())
     if recovered.identity is None or recovered.cluster_map is None:
         raise UnusableDirectory(f"{path} belongs to no cluster, so there is nothing to recover")
+    recovered.follow_store(store)
     stored = store.get(0, CLUSTER_MAP)
     maps = [recovered.cluster_map, *([members_pb2.ClusterMap.FromString(stored)] if stored else [])]
-    latest = max(maps, key=lambda candidate: candidate.epoch)
+    # Shard 0 may have committed a split to which this node has not switched.
+    latest = max((each for each in maps if each.splits == maps[0].splits), key=lambda each: each.epoch)
     me = recovered.identity.node
     ends = {}
     shards = {}
@@ -260,6 +262,7 @@ def _single_member_map(survivor: Survivor, generation_id: int) -> ClusterMap:
     new_map.epoch += 1_000
     new_map.history = generation_id
     new_map.has_lost_history = True
+    new_map.ClearField("split")
     mine = member_of(new_map, survivor.me)
     assert mine is not None
     if awaits_handoff(mine):

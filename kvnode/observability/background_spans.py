@@ -23,6 +23,7 @@ _CAUSES = {
     cluster_pb2.LEADERSHIP_CAUSE_NODE_FAILED: "the previous leader was FAILED",
     cluster_pb2.LEADERSHIP_CAUSE_TIMEOUT: "the previous leader stopped responding",
     cluster_pb2.LEADERSHIP_CAUSE_TRANSFER: "the previous leader transferred leadership",
+    cluster_pb2.LEADERSHIP_CAUSE_SPLIT: "the shard's first leader since a split",
 }
 
 

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import structlog
 
+from kvapi.v1 import failure_detection_pb2, gossip_pb2, members_pb2
 from kvnode.codec.messages import (
     AppendRequest,
     AppendResponse,
@@ -15,7 +16,7 @@ from kvnode.codec.messages import (
     ShardAppend,
     ShardAppendResult,
 )
-from kvnode.errors import InvalidRequest
+from kvnode.errors import InvalidRequest, KvnodeError, split_in_progress
 from kvnode.invariant import InvariantViolated
 from kvnode.observability.wal_timings import WalTimings
 from kvnode.peer.header import PeerHeaders, header_of
@@ -29,6 +30,15 @@ logger = structlog.get_logger(__name__)
 
 REJECTION_LOG_INTERVAL: Final[Seconds] = 1.0
 """The minimum interval between log lines about one peer, which usually repeats an invalid message."""
+
+EARLY_APPENDS_MAX: Final = 64
+_WITHOUT_SHARDS: Final[tuple[type, ...]] = (
+    failure_detection_pb2.ProbeRequest,
+    gossip_pb2.ExchangeRequest,
+    members_pb2.JoinRequest,
+    members_pb2.SplitStepRequest,
+)
+"""The requests that mean the same before and after a split."""
 
 _UINT32_MAX: Final = 2**32 - 1
 
@@ -52,6 +62,8 @@ class FastPeerHandler:
         self._times = times
         self._check = check
         self._rejection_logged_at: dict[NodeName, Seconds] = {}
+        self._early: list[tuple[AppendRequest, Callable[[AppendResponse], None]]] = []
+        """The appends to new shards that have arrived while this node was still switching to them."""
 
     def set_peers(self, peers: Collection[NodeName]) -> None:
         """Forget when the invalid messages of removed members were logged."""
@@ -62,8 +74,12 @@ class FastPeerHandler:
     def handle(self, request: Any, respond: Callable[[Any], None]) -> None:
         """Validate and handle a heartbeat or an append, and pass the response to `respond`."""
         self._headers.check(request)
-        sender = header_of(request).from_node
-        self.validate(sender, request)
+        header = header_of(request)
+        sender = header.from_node
+        if header.splits > self._headers.splits and isinstance(request, AppendRequest):
+            if self.maybe_hold(request, lambda answer: respond(self._headers.add_header(sender, answer))):
+                return
+        self.admit(sender, request)
         try:
             if isinstance(request, HeartbeatRequest):
                 respond(self._headers.add_header(sender, self._heartbeats.on_heartbeat(request)))
@@ -91,6 +107,38 @@ class FastPeerHandler:
                     error=error.message,
                 )
             raise
+
+    def admit(self, sender: NodeName, request: Any) -> None:
+        """Validate a request. One from the other side of a split must reach no replica (invariant 42)."""
+        if header_of(request).splits != self._headers.splits:
+            if isinstance(request, HeartbeatRequest):
+                request.leads = []
+            elif type(request) not in _WITHOUT_SHARDS:
+                raise split_in_progress()
+        self.validate(sender, request)
+
+    def maybe_hold(self, request: AppendRequest, respond: Callable[[AppendResponse], None]) -> bool:
+        """Keep an append until this node has switched to its shards. Return False if it is not early.
+
+        All nodes switch at about the same time, and the retry after a rejection would prolong the pause.
+        """
+        if header_of(request).splits <= self._headers.splits or len(self._early) >= EARLY_APPENDS_MAX:
+            return False
+        self._early.append((request, respond))
+        return True
+
+    def release_early(self) -> None:
+        """Handle the appends that `maybe_hold` has kept, if this node has switched by now."""
+        early = self._early
+        self._early = []
+        for request, respond in early:
+            if not self.maybe_hold(request, respond):
+                try:
+                    self.admit(header_of(request).from_node, request)
+                except KvnodeError:
+                    respond(AppendResponse())
+                else:
+                    self.handle_append(request, respond)
 
     def handle_append(
         self,

@@ -73,7 +73,8 @@ class PeerHandler(Subsystem):
         }
 
     def on_cluster_map(self, cluster_map: ClusterMap) -> None:
-        """Forget removed members."""
+        """Forget removed members, and handle the appends that have waited for a split."""
+        self._driver.loop.call_soon(self._driver.run, self.fast_handler.release_early)
         self.fast_handler.set_peers(peers_in(cluster_map, self._headers.me))
 
     async def handle(self, request: Any) -> Any:
@@ -88,7 +89,11 @@ class PeerHandler(Subsystem):
         else:
             self._headers.check(request)
         header = header_of(request)
-        self.fast_handler.validate(header.from_node, request)
+        if header.splits > self._headers.splits and isinstance(request, AppendRequest):
+            held: asyncio.Future[AppendResponse] = self._driver.loop.create_future()
+            if self.fast_handler.maybe_hold(request, lambda answer: resolve(held, answer)):
+                return self._headers.add_header(header.from_node, await held)
+        self.fast_handler.admit(header.from_node, request)
         traceparent = "" if header.trace is None else header.trace.traceparent
         if traceparent and (span := span_context_of(traceparent)) is not None:
             CURRENT_SPAN.set(span)  # The context ends with the task, so it needs no reset.
@@ -109,7 +114,7 @@ class PeerHandler(Subsystem):
         sender = ""
         async for request in requests:
             self._headers.check(request)
-            self.fast_handler.validate(request.message.from_node, request)
+            self.fast_handler.admit(request.message.from_node, request)
             sender = request.message.from_node
             answer = await self._snapshots.on_chunk(request)
             if answer is not None:

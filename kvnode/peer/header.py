@@ -94,6 +94,7 @@ class PeerHeaders:
         self.rules_digest: int = cluster_version.digest_of(cluster_map.level)
         self.generation: int = cluster_map.history
         self.map_epoch: int = cluster_map.epoch
+        self.splits: int = len(cluster_map.splits)
         self.access_epoch: int = cluster_map.access.epoch
         self.uids: dict[NodeName, str] = {member.name: member.uid for member in cluster_map.members}
         """The id of each member's data directory. It is empty for a member that has not joined yet."""
@@ -114,6 +115,7 @@ class PeerHeaders:
             from_uid=self.uid,
             history=self.generation,
             map_epoch=self.map_epoch,
+            splits=self.splits,
         )
         if isinstance(message, protobuf.Message):
             generated: Any = message

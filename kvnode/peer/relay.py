@@ -161,6 +161,7 @@ class Relay:
             self._lanes[to, is_control] = lane
             self._open[lane] = None
         message = RelayCall(method=method, request=request, hops=hops, nonblocking=is_nonblocking, flow=flow)
+        message.splits = self.headers.splits
         if span is not None:
             message.traceparent = traceparent_of(span)
             message.tracestate = span.state

@@ -8,7 +8,7 @@ from typing import Final
 
 from kvnode import limits
 from kvnode.codec.messages import RelayCall, RelayPart, RelayRequest, RelayResponse, RelayResult
-from kvnode.errors import ErrorKind, InvalidRequest, KvnodeError, Overloaded, Unavailable
+from kvnode.errors import ErrorKind, InvalidRequest, KvnodeError, Overloaded, Unavailable, split_in_progress
 from kvnode.grpc_status import to_operation_error
 from kvnode.memory_budget import MEMORY_ADVICE
 from kvnode.observability.rpc import Headers, Trailers
@@ -183,6 +183,8 @@ class RelaySession:
         try:
             if self._is_draining:
                 raise Unavailable(f"{self._headers.me} is stopping; use another node")
+            if message.splits != self._headers.splits:
+                raise split_in_progress()
             if handler is None:
                 raise InvalidRequest("method", f"{message.method[:64]!r} cannot be called through the relay")
             handler(call, message.request)

@@ -243,6 +243,8 @@ def _open_data_dir(path: str, stack: ExitStack) -> SurvivingDataDir:
         )
     store = LmdbStore(os.path.join(path, STORE_NAME), MIB, is_read_only=True, may_lack_sides=True)
     stack.callback(store.close)
+    store.skip_corrupt_rows()
+    recovered.follow_store(store)
     shards = len(recovered.cluster_map.shards)
     losses += guess_sides(store, shards, path)
     skipped = store.skip_corrupt_rows()

@@ -10,6 +10,8 @@ Invariants:
 - An operation has at most one step in progress, and every step ends by the operation's deadline.
 - A step that depends on a leader is repeated by the rule in `routing.retries`, on the node that has received
   the request from its client.
+- An operation plans only for the shards that existed when it was created. After a split, `recreate` replaces
+  it by a new one (invariant 42).
 - An operation ends exactly once: with a result or an error for its responder, or by `cancel`.
 - An unexpected exception fails only its operation. A violated invariant halts the node.
 """
@@ -37,15 +39,18 @@ from kvnode.errors import (
     KvnodeError,
     NotLeader,
     OutcomeUnknown,
+    is_split,
+    split_in_progress,
 )
 from kvnode.invariant import InvariantViolated
 from kvnode.observability.activity import Activity
 from kvnode.observability.stages import ADMISSION, DISK_READ, LEADER_WAIT, READ_INDEX, REPLY
 from kvnode.protocol.eventual.write import Ttl, Write
+from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.waiter import Waiter
 from kvnode.routing.forwarder import Forwarder
 from kvnode.routing.local_replicas import LocalReplicas
-from kvnode.routing.planner import Forward, Planner, Serve, WaitForLeader
+from kvnode.routing.planner import Forward, Planner, Serve, WaitForLeader, WritePlan
 from kvnode.routing.proposer import Proposer
 from kvnode.routing.read_index import ReadIndexes
 from kvnode.routing.responses import Responses
@@ -158,6 +163,11 @@ class Operation(Expiring, Generic[R]):
         self._has_prefetched = False
         self._has_looked_up = False
         self._has_confirmed = False
+        self.splits = services.shard_map.splits
+        """The number of splits after which the operation's shard numbers are valid."""
+        self.recreate: Callable[[], Operation[R]] | None = None
+        """Creates the operation again from its request."""
+        self._recreate_until: Seconds = 0.0
 
     # ---- for the owner -------------------------------------------------------------------------------------
 
@@ -201,10 +211,30 @@ class Operation(Expiring, Generic[R]):
         if not self._maybe_retry(error):
             self.fail(error)
 
+    def on_recreate(self) -> None:
+        """Undo the changes to the request that a new operation must not find."""
+
     def on_end(self, error: BaseException | None) -> None:
         """Release what the operation holds. This runs once, before the responder is completed."""
 
     # ---- steps ---------------------------------------------------------------------------------------------
+
+    def check_layout(self) -> None:
+        """Raise `split_in_progress` if the operation's shard numbers are outdated, or about to be."""
+        shard_map = self.services.shard_map
+        if self.splits != shard_map.splits or shard_map.is_switching:
+            raise split_in_progress()
+
+    def check_not_paused(self) -> None:
+        """Raise `split_in_progress` if a handover keeps this operation from beginning its work."""
+        if self.services.shard_map.is_paused:
+            raise split_in_progress()
+        self.check_layout()
+
+    def plan_write(self, shard: Shard, locks_in: Callable[[Replica], Locks] | None = None) -> WritePlan:
+        """Return the result of `Planner.plan_write`, after `check_layout`."""
+        self.check_layout()
+        return self.services.planner.plan_write(shard, locks_in)
 
     def propose(self, replica: Replica, command: Command) -> None:
         """Propose a command on this leader. The result is that of applying it."""
@@ -350,6 +380,7 @@ class Operation(Expiring, Generic[R]):
     def run(self, operation: Operation[T], then: Callable[[T], None]) -> None:
         """Run another operation as a step of this one, and call `then` with its result."""
         self._step = operation
+        operation.splits = self.splits
         operation.start(Callback(partial(self.resume, then)))
 
     def resume(self, then: Callable[[T], None] | None, outcome: T | BaseException) -> None:
@@ -375,7 +406,9 @@ class Operation(Expiring, Generic[R]):
             resolve(responder, result)
 
     def fail(self, error: KvnodeError) -> None:
-        """End the operation with an error."""
+        """End the operation with an error, unless a split has caused it and the request can be repeated."""
+        if error.transient and self._maybe_recreate(error):
+            return
         error = self.final_error(error)
         responder = self._responder
         if self._end(error):
@@ -510,6 +543,8 @@ class Operation(Expiring, Generic[R]):
         services = self.services
         if self._is_done or self.context.hops or not (self.may_retry and services.proposer.serving):
             return False
+        if is_split(error):
+            return False
         now = services.driver.time()
         until = min(now + (PATIENCE if self.is_patient else LEADER_WAIT_MAX), self.deadline - LAST_ATTEMPT)
         if self.retries is None:
@@ -527,12 +562,45 @@ class Operation(Expiring, Generic[R]):
             self.wait(partial(asyncio.sleep, delay))
         return delay is not None
 
+    def _maybe_recreate(self, error: KvnodeError) -> bool:
+        """Repeat the request after a split's handover, on its entry node. Return True in that case."""
+        services = self.services
+        is_outdated = self.splits != services.shard_map.splits
+        if (
+            self.recreate is None
+            or self._is_done
+            or self.context.hops
+            or not (is_outdated or is_split(error))
+        ):
+            return False
+        now = services.driver.time()
+        if not self._recreate_until:  # A node that is cut off must leave its client time to try another one.
+            wait = PATIENCE if self.is_patient else min(LEADER_WAIT_MAX, (self.deadline - now) / 2)
+            self._recreate_until = min(now + wait, self.deadline - LAST_ATTEMPT)
+        if not error.definite or now >= self._recreate_until or not services.proposer.serving:
+            return False
+        if self._step is not None:
+            self._step.cancel()
+        self.context.timeline.enter(LEADER_WAIT)
+        self.wait(partial(services.router.after_handover, self._recreate_until), self._run_again)
+        return True
+
+    def _run_again(self, _: None) -> None:
+        assert self.recreate is not None
+        self.context.timeline.enter(ADMISSION)
+        self.on_recreate()
+        operation = self.recreate()
+        operation.recreate = None
+        self._step = operation
+        operation.start(Callback(partial(self.resume, self.finish)))
+
     def _end(self, error: BaseException | None) -> bool:
         if self._is_done:
             return False
         self._is_done = True
         self._responder = None
         self._after_forward = None
+        self.recreate = None
         if self._replica is not None:
             self._replica.waiters.forget(self)
         self._stop_expecting()
@@ -601,7 +669,7 @@ class AtLeader(Operation[R | bytes]):
 
     def advance(self) -> None:
         """Serve the request, forward it, or wait for a leader."""
-        plan = self.services.planner.plan_write(self._shard)
+        plan = self.plan_write(self._shard)
         if isinstance(plan, Serve):
             self.serve(plan.replica)
         elif isinstance(plan, Forward):

@@ -118,7 +118,7 @@ class AwaitOwnWrites(Operation[None]):
             self.finish(None)
             return
         self.context.check_may_block("its client's earlier eventual writes")
-        plan = self.services.planner.plan_write(self._shard)
+        plan = self.plan_write(self._shard)
         if isinstance(plan, Serve):
             is_over = partial(self._is_wait_over, plan.replica)
             wait = partial(local.wait_for_writes, plan.replica, is_over, self.deadline, self.context)

@@ -148,14 +148,14 @@ class Planner:
     def leader(self, shard: Shard, for_write: bool) -> NodeName:
         """Return the shard's leader, or a replica that may know it, or "" if the request must wait.
 
-        A write also waits during a leadership transfer. A read does not, because the old leader serves reads
-        until it steps down.
+        A write also waits during a leadership transfer and the handover of a split. A read does not, because
+        the old leader serves reads until it steps down.
         """
         replica = self._replicas.get(shard)
         if replica is None:
             return self.other_replica(shard)
-        is_transferring = for_write and replica.is_leader and replica.raft.transfer is not None
-        return "" if is_transferring else replica.raft.leader
+        must_wait = for_write and replica.is_leader and not replica.takes_proposals
+        return "" if must_wait else replica.raft.leader
 
     # ---- writes --------------------------------------------------------------------------------------------
 

@@ -6,6 +6,8 @@ key of the page.
 
 from __future__ import annotations
 
+from functools import partial
+
 from kvcommon.hashing import shards_of_prefix
 from kvnode import limits, rules
 from kvnode.codec.messages import Command, DeletePrefixCommand, DeletePrefixRequest, DeletePrefixResponse
@@ -28,9 +30,12 @@ class DeletePrefixPage(StrongWrite):
     """The deletion of one page of keys."""
 
     def __init__(self, services: Services, context: RequestContext, request: DeletePrefixRequest) -> None:
-        shards = shards_of_prefix(request.prefix, services.shard_map.shards)
+        shard_map = services.shard_map
+        shards = shards_of_prefix(request.prefix, shard_map.shards)
         token = request.page_token
         shard = int.from_bytes(token[:2], "big") if token else shards[0]
+        if len(shards) == 1 and shard_map.descends_from(shards[0], shard):
+            shard = shards[0]
         if shard not in shards or len(token) == 1 or len(token) > 2 + rules.KEY_SIZE_BYTES_MAX:
             raise InvalidRequest(
                 "page_token", "not a valid page token; pass the next_page_token of the previous page"
@@ -91,7 +96,11 @@ class DeletePrefix(Operation[bytes]):
 
     def advance(self) -> None:
         """Delete the next page."""
-        self.run(DeletePrefixPage(self.services, self.context.untimed(), self._page), self._on_page)
+        self.splits = self.services.shard_map.splits
+        create = partial(DeletePrefixPage, self.services, self.context.untimed(), self._page)
+        page = create()
+        page.recreate = create
+        self.run(page, self._on_page)
 
     def _on_page(self, encoded: bytes) -> None:
         response = DeletePrefixResponse.decode(encoded)

@@ -15,7 +15,15 @@ from kvcommon.lease_ids import MIGRATED_OWNER
 from kvnode import limits, rules
 from kvnode.cluster_version import NEW_COMMANDS
 from kvnode.codec.messages import Command, KeyspaceRequest, SessionPosition
-from kvnode.errors import ChangeRefused, ErrorKind, InvalidRequest, NoSpace, Overloaded, Unavailable
+from kvnode.errors import (
+    ChangeRefused,
+    ErrorKind,
+    InvalidRequest,
+    NoSpace,
+    Overloaded,
+    Unavailable,
+    split_in_progress,
+)
 from kvnode.memory_budget import MemoryBudget
 from kvnode.observability.stages import WAL_QUEUE, Timeline
 from kvnode.protocol.eventual.pending import PendingWrites
@@ -120,6 +128,12 @@ class Proposer:
         self.check_no_split_restore()
         if len(token) and session.parsed(token).is_of_other_generation(self._map):
             raise session.session_lost()
+        if (
+            self._map.is_frozen
+            and len(token)
+            and max(session.parsed(token).positions, default=0) >= self._map.shards
+        ):
+            raise split_in_progress()  # The session has used a shard that this node does not know yet.
 
     def stopping_error(self) -> Unavailable:
         """Return the error that clients receive while the node is stopping."""
@@ -191,6 +205,8 @@ class Proposer:
         self.check_writable()
         if self._map.is_restoring and command.cluster is None:
             raise Unavailable(RESTORING_MESSAGE)
+        if self._map.is_frozen and command.cluster is None:
+            raise split_in_progress()
         if NEW_COMMANDS:
             _check_cluster_version(command.which_operation, self._map.cluster_version)
         count = len(replica.proposals) + 1
@@ -211,7 +227,8 @@ class Proposer:
             replica.sequence_now(self.driver.time())
             self.driver.wake(replica.shard)
         command.hlc = self._clock()
-        command.age_ms = replica.lease_time_ms()
+        # A new map must not change the lease time, because a frozen shard 0 still takes maps.
+        command.age_ms = replica.lease_time_ms() if command.cluster is None else 0
         command.space_allowance = replica.space_allowance
         # The events of two-phase commit take their trace from the transaction's part.
         if command.prepare is None and command.decide is None and command.resolve is None:
@@ -231,7 +248,7 @@ class Proposer:
         self._space.on_appended(replica, len(data))
         timeline.enter(WAL_QUEUE)
         index = replica.raft.log.last_index + 1
-        replica.propose([(waiter, data)])
+        replica.propose([(waiter, data)], command.cluster is not None)
         is_commit = (command.decide is not None and command.decide.commit) or (
             command.resolve is not None and command.resolve.commit
         )

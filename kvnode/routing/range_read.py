@@ -64,6 +64,7 @@ class RangeRead(Operation[bytes]):
         self._prepare(self._shards)
 
     def _prepare(self, shards: list[Shard]) -> None:
+        self.check_layout()
         context = self.context.untimed() if len(self._shards) > 1 else self.context
         parts = [_Part(self.services, context, self._request, self._wanted, shard) for shard in shards]
         self._running = parts
@@ -121,6 +122,7 @@ class RangeRead(Operation[bytes]):
 
     def _local(self) -> list[Replica]:
         """Return the local replicas to read. Raise `NoLeader` if one can no longer be read."""
+        self.check_layout()
         parts = [self._parts[shard] for shard in self._shards]
         replicas = [part for part in parts if isinstance(part, Replica)]
         for replica in replicas:
@@ -325,7 +327,7 @@ class _QueuedPart(Operation[bytes]):
 
     def advance(self) -> None:
         """Join the queue if this node is the leader."""
-        plan = self.services.planner.plan_write(self._shard)
+        plan = self.plan_write(self._shard)
         if isinstance(plan, Serve):
             locks = self.services.locks
             priority = locks.new_priority()

@@ -60,6 +60,7 @@ class ShardRead(Operation[R]):
             self.defer(type(self).__name__)
             return
         has_room = services.scheduler.has_room  # A read whose own checks use up the room must still proceed.
+        self.check_layout()
         plan = services.planner.plan_read(self.read, self.context.may_forward)
         if not isinstance(plan, (Serve, WaitForWriter)) and self._is_meant_to_be_local():
             self.context.check_may_block("a replica that is recent enough")
@@ -143,7 +144,7 @@ class Get(ShardRead[bytes]):
         if turn is None or self._has_passed_queue:
             super().advance()
             return
-        plan = self.services.planner.plan_write(self.read.shard)
+        plan = self.plan_write(self.read.shard)
         if isinstance(plan, Serve):
             self._enter_queue(plan.replica, turn)
         elif isinstance(plan, Forward):

@@ -76,6 +76,7 @@ class Responses:
             session=session.advance(token, replica, self._map.generation, seen, writes, hlc, keys),
             epoch=self._map.epoch,
             degraded=self._degradation.cause is not None,
+            shards=self._map.shards if self._map.splits else 0,
         )
 
     def operation_id(self, replica: Replica, sequence: int) -> str:

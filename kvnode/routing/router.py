@@ -18,6 +18,7 @@ from kvnode.errors import (
     NoLeader,
     SessionLost,
     Unavailable,
+    split_in_progress,
 )
 from kvnode.observability.stages import ADMISSION, LEADER_WAIT
 from kvnode.routing.forwarder import Forwarder
@@ -25,7 +26,7 @@ from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.routing.planner import Planner
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.request_context import RequestContext
-from kvnode.runtime.timeouts import wait_for_change
+from kvnode.runtime.timeouts import wait_for_change, wait_for_event
 from kvnode.runtime.waiters import resolve
 from kvnode.scheduling.shared_limit import SharedLimit
 from kvnode.shard.replica import Replica
@@ -40,6 +41,8 @@ NO_QUORUM_WAIT_SHARE = 0.5
 
 The rest ensures that the client learns before its deadline that nothing was written, even on a busy machine.
 """
+SPLIT_POLL_INTERVAL: Seconds = 0.01
+"""The delay before a request is repeated that only another node's handover has held back."""
 OPERATION_WAIT_MAX: Seconds = 0.5
 """The timeout for asking a peer about an eventual write. After it, the node returns its own status."""
 
@@ -64,6 +67,7 @@ class Router:
         self._healthy = healthy
         self._loop = local.driver.loop
         self._leader_waits = SharedLimit("requests are waiting for a leader", node=me)
+        self._handover_ended = asyncio.Event()
 
     @property
     def forwards_in_flight(self) -> int:
@@ -116,6 +120,19 @@ class Router:
                 context.timeline.enter(ADMISSION)
         return known
 
+    def on_handover_changed(self) -> None:
+        """Release the requests in `after_handover` if the shard map is no longer paused."""
+        if not self.map.is_paused:
+            self._handover_ended.set()
+            self._handover_ended = asyncio.Event()
+
+    async def after_handover(self, until: Seconds) -> None:
+        """Wait until this node's handover ends or `until`. Without one, wait a moment for other nodes."""
+        if self.map.is_paused:
+            await wait_for_event(self._handover_ended, until)
+        else:
+            await asyncio.sleep(SPLIT_POLL_INTERVAL)
+
     async def _ask(
         self, to: NodeName, request: kv_pb2.OperationRequest, context: RequestContext
     ) -> kv_pb2.OperationResponse:
@@ -162,6 +179,8 @@ class Router:
                 f"operation {request.operation_id[:200]} is from another cluster or from before a restore, "
                 "so its status is unknown; read the key instead"
             )
+        if shard >= self.map.shards and self.map.is_frozen:
+            raise split_in_progress()
         if not 0 <= shard < self.map.shards:
             raise InvalidRequest(
                 "operation_id", f"there is no shard {shard}; the cluster has {self.map.shards} shards"

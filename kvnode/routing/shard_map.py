@@ -7,9 +7,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvcommon.hashing import shard_of
+from kvnode.codec.messages import SessionPosition
 from kvnode.protocol.placement.allocator import allocate
 from kvnode.protocol.placement.cluster_map import ClusterMap
-from kvnode.types import NodeName, Shard
+from kvnode.types import Index, NodeName, Shard
 
 GENERATION_MAX: Final = (1 << 28) - 1
 """The largest generation. It fits into a four-byte varint in each position of a token."""
@@ -34,6 +35,16 @@ class ShardMap:
 
     It keeps them unique although the counters restart at 1.
     """
+    splits: int = 0
+    """The number of finished splits. A shard number is meaningful only together with it."""
+    earlier: tuple[tuple[int, Index], ...] = ()
+    """For each of those splits, the number of shards before it and the first log index after it."""
+    is_frozen: bool = False
+    """True during the handover of a split, while no data may change."""
+    is_draining: bool = False
+    """True shortly before that, while no eventual write and no transaction across shards may begin."""
+    is_switching: bool = False
+    """True while the store replaces the old shards by the new ones, so that neither may be read."""
 
     @classmethod
     def of(cls, cluster_map: ClusterMap) -> ShardMap:
@@ -49,6 +60,9 @@ class ShardMap:
         self.is_restoring = cluster_map.restoring
         self.generation = cluster_map.history % GENERATION_MAX + 1
         self.operation_suffix = f"@{self.generation:x}" if cluster_map.restored_members else ""
+        self.splits = len(cluster_map.splits)
+        self.earlier = tuple((split.shards_before, split.first_index) for split in cluster_map.splits)
+        self.is_frozen = cluster_map.split.is_frozen
         self.members = {member.name: member.address for member in cluster_map.members}
         self.replicas = tuple((*shard.now.voters, *shard.now.followers) for shard in cluster_map.shards)
 
@@ -60,6 +74,31 @@ class ShardMap:
     def shard_of(self, key: bytes) -> Shard:
         """Return the shard that owns the key."""
         return shard_of(key, len(self.replicas))
+
+    @property
+    def counts(self) -> list[int]:
+        """Every number of shards that the cluster has had, ending with the present one."""
+        return [shards for shards, _ in self.earlier] + [len(self.replicas)]
+
+    @property
+    def is_paused(self) -> bool:
+        """True while the handover of a split holds back some requests on this node."""
+        return self.is_frozen or self.is_draining
+
+    def descends_from(self, shard: Shard, ancestor: Shard) -> bool:
+        """Return True if the keys of `shard` are or once were in the shard with the number `ancestor`."""
+        return shard == ancestor or any(shard % shards == ancestor for shards, _ in self.earlier)
+
+    def is_covered(self, shard: Shard, position: SessionPosition) -> bool:
+        """Return True if a token's position is of this shard, or of an ancestor from before its split."""
+        return position.shard in (shard, shard % (position.shards or self.shards_at(position.revision)))
+
+    def shards_at(self, index: Index) -> int:
+        """Return the number of shards of the layout to which a log index belongs."""
+        for before, first_index in self.earlier:
+            if index < first_index:
+                return before
+        return len(self.replicas)
 
     def address(self, node: NodeName) -> str:
         """Return a member's "host:port", or an empty string if the node is not a member."""

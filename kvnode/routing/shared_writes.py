@@ -79,7 +79,7 @@ class SharedWrites(Operation[list[Outcome]]):
         if not self.services.scheduler.has_room:
             self.defer("StrongWrite")
             return
-        plan = self.services.planner.plan_write(self._shard, self._locks_in)
+        plan = self.plan_write(self._shard, self._locks_in)
         if isinstance(plan, Serve):
             if self.waits_for_seats(self.context.seats):
                 return

@@ -108,7 +108,7 @@ class StrongWrite(Operation[bytes]):
             return
         if self.services.prefetcher.is_cold and self.waits_for_disk(self._rows_at_leader()):
             return
-        plan = self.services.planner.plan_write(self._shard, self.locks_in)
+        plan = self.plan_write(self._shard, self.locks_in)
         if self.awaited and isinstance(plan, (Serve, WaitForLock)):
             self.run(self._wait_for_own(self.awaited), self._on_arrived)
         elif isinstance(plan, Serve):
@@ -407,6 +407,7 @@ class EventualWrite(Operation[bytes]):
         if not self.services.scheduler.has_room:
             self.defer("EventualWrite")
             return
+        self.check_not_paused()
         request = self._request
         shard = self.services.shard_map.shard_of(request.key)
         plan = self.services.planner.plan_eventual(shard)

@@ -19,6 +19,7 @@ import structlog
 from kvcommon.histogram import Histogram
 from kvnode import limits
 from kvnode.memory_budget import MemoryBudget
+from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.pacer import Pacer
@@ -75,6 +76,13 @@ class NodeState(Protocol):
     def on_flushed(self) -> None: ...
 
 
+class Follower(Protocol):
+    """A copy of the shards that follows their flushes, implemented by `resharding.copy`."""
+
+    def add(self, shard: Shard, changes: Mapping[bytes, bytes | None]) -> None: ...
+    async def keep_up(self) -> None: ...
+
+
 @dataclass(eq=False, repr=False)
 class Flusher(Subsystem):
     """Runs one flush at a time. Snapshots take `lock` to exclude flushes."""
@@ -103,6 +111,7 @@ class Flusher(Subsystem):
     def __post_init__(self) -> None:
         self._retry_at: Seconds = 0.0
         self.lock = asyncio.Lock()
+        self.follower: Follower | None = None
         self.replaced: dict[Shard, Index] = {}
         """The last index of each snapshot that is in the store but that its replica has not loaded yet."""
         self._flushed_at = self._driver.loop.time()
@@ -181,6 +190,10 @@ class Flusher(Subsystem):
         return min(
             max(turn_bytes // writers, limits.SNAPSHOT_STEP_SIZE_BYTES), self._space.measured.step_bytes_max
         )
+
+    def on_cluster_map(self, cluster_map: ClusterMap) -> None:
+        """Follow the number of shards."""
+        self._shards = len(cluster_map.shards)
 
     def tick(self) -> None:
         """Start a flush if one is due or the disk is full, unless the previous one is still running."""
@@ -261,7 +274,7 @@ class Flusher(Subsystem):
             rows: dict[Shard, Rows] = {}
             sizes = {shard: table.size_bytes for shard, table in tables.items()}
             for shard, replica in replicas.items():
-                rows[shard] = list(tables[shard].freeze().items())
+                rows[shard] = self._freeze(shard, tables[shard])
                 rows[shard].extend(replica.local_rows())
             self._dirty_share = 0.0
             rows[NODE_ROWS] = self._node.rows()
@@ -308,7 +321,15 @@ class Flusher(Subsystem):
             self._space.log.eventual_bytes -= eventual_bytes
             cut = await self._log_worker.submit(self._log.truncate, flushed)
             logger.debug("flushed", rows=count, segments_cut=cut)
+            if self.follower is not None:
+                await self.follower.keep_up()
             return True
+
+    def _freeze(self, shard: Shard, table: Table) -> Rows:
+        frozen = table.freeze()
+        if self.follower is not None:
+            self.follower.add(shard, frozen)
+        return list(frozen.items())
 
     def _on_committed(self, size_bytes: int, began: Seconds) -> None:
         if size_bytes < self.memtable_size_bytes // PARTS_MAX:

@@ -7,6 +7,7 @@ interrupted transfer has written.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
@@ -40,6 +41,8 @@ class Sweeper(Subsystem):
         self._swept: dict[Shard, asyncio.Event] = {}
         """The shards that are not swept yet, in the order of their next steps."""
         self._waiters = 0
+        self.sweeps = Counter[Shard]()
+        """The number of calls of `sweep` for each shard. Rows that were staged before a call are lost."""
 
     def start(self) -> None:
         """Resume the sweeps that a restart has interrupted, and delete the remains of transfers."""
@@ -52,6 +55,7 @@ class Sweeper(Subsystem):
 
     def sweep(self, shard: Shard) -> None:
         """Start to delete the shard's inactive rows."""
+        self.sweeps[shard] += 1
         if not self._swept:
             self._tasks.start(self._run(), "sweep the store")
         self._swept.setdefault(shard, asyncio.Event())

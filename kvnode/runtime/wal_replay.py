@@ -26,6 +26,7 @@ from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.protocol.raft.log import RaftLog
 from kvnode.runtime.incarnations import Incarnation, Standing, decode_incarnations, decode_standing
 from kvnode.shard.row_validation import readable
+from kvnode.storage.live_records import NODE_ROWS
 from kvnode.storage.records import (
     NODE_KINDS_KEPT,
     EntryRecord,
@@ -34,6 +35,7 @@ from kvnode.storage.records import (
     NodeRecord,
     Record,
 )
+from kvnode.storage.store import Store
 from kvnode.types import Entry, HardState, Hlc, Index, Shard, Term
 
 IDENTITY_RECORD = 1
@@ -56,6 +58,8 @@ Kind 7 is `FLUSH_RECORD`, which the WAL writes itself.
 NODE_EVENT_RECORD = 17
 LEADERSHIP_RECORD = 18
 """The kinds of node records that all count, because they are the events of a `DurableRing`."""
+SPLIT_MAP_ROW = b"M"
+"""The node's row in the store with the map of the last split. It is written together with the new shards."""
 SNAPSHOT_MARK = int(replication_pb2.ENTRY_KIND_UNSPECIFIED)
 """The entry kind of a snapshot marker, which has the snapshot's last index and term but no data."""
 
@@ -183,6 +187,16 @@ class Recovered:
     ring_records: dict[int, list[bytes]] = field(default_factory=dict)
     """The records of each `DurableRing`, by kind."""
     records: int = 0
+
+    def follow_store(self, store: Store) -> None:
+        """Take the map of a split from the store, if the node has ended between its switch and the WAL."""
+        if self.cluster_map is not None and self.cluster_map.split.is_frozen:
+            with readable("the map of the last split"):
+                stored = members_pb2.ClusterMap.FromString(store.get(NODE_ROWS, SPLIT_MAP_ROW) or b"")
+            if stored.history == self.cluster_map.history and len(stored.splits) > len(
+                self.cluster_map.splits
+            ):
+                self.cluster_map = stored
 
     def shard(self, shard: Shard) -> ShardRecovery:
         """Return the shard's replayed state, which is empty for a new shard."""

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from librt.strings import BytesWriter, read_f64_le, write_f64_le
 
+from kvcommon.hashing import shard_of
 from kvnode.codec.protobuf import UNLIMITED, Reader, varint
 from kvnode.protocol.eventual.conflict import Superseded
 from kvnode.shard.version import Version, decode_version, row_of
@@ -129,6 +130,45 @@ class EventBuffer:
         self.size_bytes = 0
         self._last = 0
 
+    def divide(self, parts: list[EventBuffer], shards: int, start: int, count: int) -> int:
+        """Copy up to `count` events from offset `start` on into the buffers of a split's children.
+
+        `shards` is the number of shards after the split. The events keep their positions, so a token of the
+        parent is valid in each child. Return the next offset.
+        """
+        shards_before = shards // len(parts)
+        stop = min(start + count, len(self.keys))
+        for at in range(start, stop):
+            key = self.keys[at]
+            part = parts[shard_of(key, shards) // shards_before]
+            offset = self._starts[at]
+            packed = self._blocks[at][offset : offset + self._packed_bytes(at)]
+            part.positions.append(self.positions[at])
+            part.keys.append(key)
+            part._blocks.append(packed)
+            part._starts.append(0)
+            part.size_bytes += EVENT_OVERHEAD_BYTES + len(key) + len(packed)
+        return stop
+
+    def complete(self, parts: list[EventBuffer]) -> None:
+        """Give the buffers that `divide` has filled the floor and the transactions of this one."""
+        for part in parts:
+            part.evict(UNLIMITED, self.floor)
+            part.floor = self.floor
+            part._commit_ends = self._commit_ends.copy()
+            part._commit_votes = self._commit_votes.copy()
+
+    def take_over(self, other: EventBuffer) -> None:
+        """Replace the events by those of a completed buffer, which must not be used afterwards."""
+        self.positions = other.positions
+        self.keys = other.keys
+        self._blocks = other._blocks
+        self._starts = other._starts
+        self._commit_ends = other._commit_ends
+        self._commit_votes = other._commit_votes
+        self.floor = other.floor
+        self.size_bytes = other.size_bytes
+
     def add(
         self, place: Index, key: bytes, row: bytes, old: Version | None, lost: Superseded | None = None
     ) -> None:
@@ -185,9 +225,9 @@ class EventBuffer:
             vote = position_after(self._commit_votes[number], 0)
             if vote < up_to:
                 stop = self.after(ends[number])
-                start = stop - (ends[number] & ORDINAL_MAX)  # These events are the first of their entry.
+                start = self.after(ends[number] & ~ORDINAL_MAX)  # These events are the first of their entry.
                 for at in range(max(first, start), stop):
-                    moved[at] = vote + 1 + at - start
+                    moved[at] = vote + (self.positions[at] & ORDINAL_MAX)
         return moved
 
     def separate_revisions(self, first: int) -> list[Index]:

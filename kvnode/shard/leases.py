@@ -26,6 +26,8 @@ LEASE_NAME: Final = b"z"
 GRANT_FIELDS: Final = struct.Struct(">16sQIQ")
 """The session, sequence number, owner and keys digest of a `RequestId`."""
 GRANT: Final = b"y"
+_SHARED_SHIFT: Final = 52
+"""The bits of a stored expiry time from this one on hold `Lease.shared`."""
 _TTL_MS_STORED_MAX: Final = (1 << 32) - 1
 _ROW_BITS: Final = SHARD_BITS + 8
 """The grants of 256 entries share a row."""
@@ -44,11 +46,22 @@ def lease_id(history: Hlc, index: Index, shard: Shard, owner: int) -> int:
 class Lease:
     """An active lease: the TTL that a renewal grants and the lease time at which it expires, in ms."""
 
-    __slots__ = ("expires", "ttl_ms")
+    __slots__ = ("expires", "shared", "ttl_ms")
 
-    def __init__(self, ttl_ms: int, expires: int) -> None:
+    def __init__(self, ttl_ms: int, expires: int, shared: int = 0) -> None:
         self.ttl_ms = ttl_ms
         self.expires = expires
+        self.shared = shared
+        """The number of shards at the grant if a split has copied the lease since, and otherwise 0."""
+
+
+def shared_row(row: bytes, shards: int) -> bytes:
+    """Return a row of leases as the children of a split store it. `shards` is the number before the split."""
+    marked: list[bytes] = []
+    for lease, ttl_ms, last in LEASE_FIELDS.iter_unpack(row):
+        is_new = ttl_ms and not last >> _SHARED_SHIFT
+        marked.append(LEASE_FIELDS.pack(lease, ttl_ms, last | shards << _SHARED_SHIFT if is_new else last))
+    return b"".join(marked)
 
 
 class Leases:
@@ -71,7 +84,7 @@ class Leases:
             for lease, ttl_ms, last in LEASE_FIELDS.iter_unpack(row):
                 self._rows.setdefault(lease >> _ROW_BITS, {})[lease] = None
                 if ttl_ms:
-                    self.active[lease] = Lease(ttl_ms, last)
+                    self.active[lease] = Lease(ttl_ms, last & (1 << _SHARED_SHIFT) - 1, last >> _SHARED_SHIFT)
                     self._count(lease, 1)
                 else:
                     self.ending[lease] = last
@@ -177,7 +190,9 @@ class Leases:
         state = self.active.get(lease)
         if state is None:
             return LEASE_FIELDS.pack(lease, 0, self.ending[lease])
-        return LEASE_FIELDS.pack(lease, min(state.ttl_ms, _TTL_MS_STORED_MAX), state.expires)
+        return LEASE_FIELDS.pack(
+            lease, min(state.ttl_ms, _TTL_MS_STORED_MAX), state.expires | state.shared << _SHARED_SHIFT
+        )
 
 
 class LeaseGrants:

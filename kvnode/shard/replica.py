@@ -32,7 +32,7 @@ from kvnode.protocol.eventual.seen import NOTHING_SEEN, Seen, including, union
 from kvnode.protocol.eventual.watermarks import EVERYTHING
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.lease_clock import LeaseClock, LeaseTimeEstimate
-from kvnode.protocol.raft import leader
+from kvnode.protocol.raft import leader, leader_history
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuration
 from kvnode.protocol.raft.core import Raft, RaftSettings
 from kvnode.protocol.raft.decoded import DecodedCommands
@@ -43,6 +43,7 @@ from kvnode.protocol.waiter import Waiter
 from kvnode.shard import gc
 from kvnode.shard.apply_result import ApplyResult, Retired, Sequenced
 from kvnode.shard.budget import Budget, WorkMeter, write_cost
+from kvnode.shard.event_buffer import EventBuffer
 from kvnode.shard.failed_entry import MarkEntry, describe_failure
 from kvnode.shard.pending_rows import FlushRow, PendingWriteRows
 from kvnode.shard.placement import Table
@@ -123,6 +124,8 @@ class Replica:
         self.machine = StateMachine(table, meter, decoded)
         # Flushed entries are committed, even if the last hard state has a lower commit index.
         hard_state = hard_state._replace(commit=max(hard_state.commit, self.machine.applied))
+        if hard_state.term < self.machine.applied_term:  # A split has created the shard in that term.
+            hard_state = HardState(self.machine.applied_term, "", hard_state.commit)
         self._first_voters = tuple(voters)
         self.raft = Raft(
             shard,
@@ -208,7 +211,12 @@ class Replica:
 
     @property
     def takes_proposals(self) -> bool:
-        """True if this replica is the leader and no leadership transfer is in progress."""
+        """True if this replica is the leader, and neither a transfer nor a split's handover holds it."""
+        return self.takes_maps and not self.raft.is_frozen
+
+    @property
+    def takes_maps(self) -> bool:
+        """True if this replica may propose a cluster map, which changes no data."""
         return self.is_leader and self.raft.transfer is None
 
     @property
@@ -242,12 +250,14 @@ class Replica:
 
     # ---- local requests ------------------------------------------------------------------------------------
 
-    def propose(self, proposals: Sequence[tuple[Waiter[ApplyResult] | None, bytes]]) -> None:
+    def propose(
+        self, proposals: Sequence[tuple[Waiter[ApplyResult] | None, bytes]], is_map: bool = False
+    ) -> None:
         """Append (waiter, command) pairs to the log.
 
         Reply with the definite error `NoLeader` if that is not allowed.
         """
-        if not self.takes_proposals:
+        if not (self.takes_maps if is_map else self.takes_proposals):
             self._replies.extend(Reply(token, self._no_leader()) for token, _ in proposals)
             return
         index = leader.propose(self.raft, [data for _, data in proposals])
@@ -278,9 +288,14 @@ class Replica:
     def fail_waiters(self, error: KvnodeError, is_last_word: bool) -> None:
         """Fail the requests that wait for peers, because this node is stopping.
 
-        A leader still learns the outcome of its proposals, so it keeps them unless `is_last_word` is set.
+        A leader still learns the outcome of its proposals, so it keeps them and its reads unless
+        `is_last_word` is set.
         """
         self._replies.extend(self.waiters.released_by_stop(error))
+        if is_last_word:
+            for read in self.raft.reads:
+                self._replies.append(Reply(read.token, error))
+            self.raft.reads.clear()
         if is_last_word or not self.is_leader:
             self._fail_proposals(lambda index, proposal: True)
 
@@ -544,6 +559,21 @@ class Replica:
             self.pending_writes.on_sequenced(origin, sequence)
         self._fail_proposals(lambda at, proposal: at <= index)
 
+    def inherit(self, events: EventBuffer, may_lead: bool, now: Seconds) -> None:
+        """Continue a parent's events and sequence numbers in a shard that a split has just created.
+
+        With `may_lead`, the preferred voter leads the first term without an election. Every replica begins in
+        that term, so a candidate can only win a later one (invariant 42).
+        """
+        self.machine.events.take_over(events)
+        for origin, sequence in self.machine.eventual.sequenced.items():
+            self.pending_writes.on_sequenced(origin, sequence)
+        self.pending_writes.numbered = self.pending_writes.held(self.me)
+        self.awaits_leader_until = 0.0
+        leader_history.on_split(self.raft)
+        if may_lead and self.raft.voters[0] == self.me.node:
+            leader.become_leader(self.raft, now)
+
     def restore_pending(self, writes: Sequence[Write], now: Seconds) -> None:
         """Restore the pending eventual writes found on disk at startup. They may be in any order."""
         for write in sorted(writes, key=lambda w: (w.origin, w.sequence)):
@@ -768,7 +798,7 @@ class Replica:
     def _on_role_change(self, now: Seconds) -> None:
         if self.awaits_leader_until and (self.raft.leader or now >= self.awaits_leader_until):
             self.awaits_leader_until = 0.0
-        view = (self.raft.leader, self.raft.term, self.raft.transfer is not None)
+        view = (self.raft.leader, self.raft.term, self.raft.transfer is not None or self.raft.is_frozen)
         if released := self.waiters.released_by_leader(view):
             self._replies.extend(released)
         led_term = self.raft.term if self.is_leader else 0

@@ -5,7 +5,7 @@ One version covers WAL segments, records and store rows. It equals the cluster v
 The version is stored in the file `FORMAT` and in the header of every WAL segment. A directory with an
 unsupported version is never modified.
 
-In every release, `FORMAT` starts with the line `kvnode data format N`. The rest depends on the version. In
+In every release, `FORMAT` starts with the line `kvnode data format N`. The rest depends on the version. Since
 version 4 it names the release that wrote the file, for operators, and the digest of that build's rules. Only
 the directory of a cluster's member has the digest, so a node that was refused for its build can try another.
 

@@ -39,6 +39,7 @@ from kvnode.storage import checksums, fragments, sides
 from kvnode.storage.digests import Changes, ScrubPass, Sums, digest_key, has_digest
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.io_budget import IoBudget
+from kvnode.storage.live_records import NODE_ROWS
 from kvnode.storage.long_keys import LINK_SIZE_BYTES, LOCAL_FLAG, end_of, path_of
 from kvnode.storage.page_cache import PageCache
 from kvnode.storage.read_ahead import ReadAhead
@@ -70,6 +71,8 @@ READ_AHEAD_BYTES = 128 * 1024
 _SCRATCH_KEY = b"\xff\xfescratch"
 """A key outside all shards. Writing it forces a commit that changes no shard."""
 Row = tuple[bytes, bytes]
+Change = tuple[bytes, bytes | None]
+"""A key with its new value, or with None for its deletion."""
 _Job = tuple[str, Shard | None]
 """The kind of a transaction and a shard that it writes. A retry has the same job."""
 
@@ -166,6 +169,19 @@ class Store(Protocol):
         Local rows are deleted unless `keeps_local` is set. If the shard is known to be corrupt, the same
         transaction deletes its corrupt local rows and restores missing or stale ones from `local_copy()`,
         because they may exist on no other disk (invariant 11). Raises the same errors as `commit`.
+        """
+
+    def restage(self, rows: Mapping[Shard, Iterable[Change]]) -> Counter[tuple[Shard, bytes]]:
+        """Write or delete inactive rows of several shards in one atomic, synced transaction.
+
+        Return the net number of added rows, by shard and by the first byte of their keys. Raises the errors
+        of `commit`.
+        """
+
+    def switch_all(self, rows: Mapping[Shard, Iterable[Change]], node_rows: Iterable[Change]) -> None:
+        """Work like `restage`, and exchange the sides of all those shards in the same transaction.
+
+        The transaction also commits `node_rows` under `NODE_ROWS`. Local rows are kept.
         """
 
     def sweep(self, shard: Shard, size_bytes: int, pace: Pace) -> bool:
@@ -396,26 +412,32 @@ class LmdbStore:
                 self._page_cache.load(offset, size_bytes)
 
     def commit(self, rows: Mapping[Shard, Iterable[tuple[bytes, bytes | None]]]) -> None:
-        deleted_rows = 0
         with self._transaction(*(("commit", shard) for shard in rows)) as (txn, cursor):
-            for shard, changes in rows.items():
-                side = self._reader.root(shard)
-                local = local_root(shard)
-                unchecked = {side, local}
-                for key, value in changes:
-                    is_local = key[:1] == LOCAL_PREFIX
-                    root = local if is_local else side
-                    if root in unchecked:
-                        unchecked.remove(root)
-                        self._restore_order(cursor, root, is_local)
-                        self._take_digest(cursor, root)
-                    if len(root) + len(key) >= LINK_SIZE_BYTES:
-                        deleted_rows += self._change_long(txn, cursor, root, key, value)
-                    else:
-                        deleted_rows += self._change(cursor, root + key, value)
-                for root in sorted({side, local} - unchecked):
-                    self._put_digest(cursor, root)
+            deleted_rows = sum(self._commit_rows(txn, cursor, shard, rows[shard]) for shard in rows)
         self._deleted_rows += deleted_rows
+
+    def _commit_rows(
+        self, txn: lmdb.Transaction, cursor: Any, shard: Shard, changes: Iterable[Change]
+    ) -> int:
+        """Change a shard's active rows. Return the number of LMDB rows that were deleted."""
+        deleted_rows = 0
+        side = self._reader.root(shard)
+        local = local_root(shard)
+        unchecked = {side, local}
+        for key, value in changes:
+            is_local = key[:1] == LOCAL_PREFIX
+            root = local if is_local else side
+            if root in unchecked:
+                unchecked.remove(root)
+                self._restore_order(cursor, root, is_local)
+                self._take_digest(cursor, root)
+            if len(root) + len(key) >= LINK_SIZE_BYTES:
+                deleted_rows += self._change_long(txn, cursor, root, key, value)
+            else:
+                deleted_rows += self._change(cursor, root + key, value)
+        for root in sorted({side, local} - unchecked):
+            self._put_digest(cursor, root)
+        return deleted_rows
 
     def _take_digest(self, cursor: Any, root: bytes) -> None:
         """Move a digest into `_changes`. In front of its row, ascending keys would fill only half pages."""
@@ -548,6 +570,73 @@ class LmdbStore:
         self._flagged = flagged
         self._reader.set_flagged(flagged)
         self.corrupt_shards.pop(shard, None)
+
+    def restage(self, rows: Mapping[Shard, Iterable[Change]]) -> Counter[tuple[Shard, bytes]]:
+        added = Counter[tuple[Shard, bytes]]()
+        with self._sides_transaction("restage", list(rows)) as (txn, cursor):
+            for shard, changes in rows.items():
+                self._change_side(txn, cursor, shard, changes, added)
+        return added
+
+    def switch_all(self, rows: Mapping[Shard, Iterable[Change]], node_rows: Iterable[Change]) -> None:
+        flagged = sorted({*self._flagged} ^ {*rows})
+        inactive_bytes = self._reader.inactive_bytes
+        staged_bytes = sum(inactive_bytes.get(shard, 0) for shard in rows)
+        with self._sides_transaction("switch", list(rows)) as (txn, cursor):
+            for shard, changes in rows.items():
+                self._change_side(txn, cursor, shard, changes, Counter())
+                self._scrub_pass.exclude(self._reader.root(shard))
+                sides.clear_edges(cursor, self._reader.root(shard), self._page_bytes)
+            self._commit_rows(txn, cursor, NODE_ROWS, node_rows)
+            sides.write_record(cursor, self._sides_version + 1, flagged, self._page_bytes)
+        # The size of the old rows is unknown. Together they inherit that of the staged rows.
+        parents = [shard for shard in rows if self._reader.root(shard) in self._prefixes]
+        for shard in rows:
+            inactive_bytes[shard] = staged_bytes // len(parents) if shard in parents else 0
+            self.corrupt_shards.pop(shard, None)
+        self._sides_version += 1
+        self._flagged = flagged
+        self._reader.set_flagged(flagged)
+
+    def _change_side(
+        self,
+        txn: lmdb.Transaction,
+        cursor: Any,
+        shard: Shard,
+        changes: Iterable[Change],
+        added: Counter[tuple[Shard, bytes]],
+    ) -> None:
+        root = sides.other_side(self._reader.root(shard))
+        for prefix in sides.prefixes_of(root):
+            sides.reorder_corrupt_keys(cursor, end_of(prefix), self._page_bytes)
+        self._take_digest(cursor, root)
+        with sides.page_break_after(txn, root, self._page_bytes):
+            for key, value in changes:
+                if len(root) + len(key) >= LINK_SIZE_BYTES:
+                    existed = cursor.set_key(path_of(root, key)[1])
+                    self._change_long(txn, cursor, root, key, value)
+                else:
+                    existed = cursor.set_key(root + key)
+                    self._change(cursor, root + key, value)
+                added[shard, key[:1]] += (value is not None) - existed
+        self._put_digest(cursor, root)
+
+    @contextmanager
+    def _sides_transaction(
+        self, kind: str, shards: list[Shard]
+    ) -> Iterator[tuple[lmdb.Transaction, lmdb.Cursor]]:
+        """Open a `_side_transaction` for the inactive sides of several shards. They share its growth."""
+        roots = [sides.other_side(self._reader.root(shard)) for shard in shards]
+        inactive_bytes = self._reader.inactive_bytes
+        before = inactive_bytes.get(shards[0], 0)
+        with self._side_transaction(kind, shards[0], *roots) as (txn, cursor):
+            if not self._sides_version:
+                sides.write_record(cursor, 0, [], self._page_bytes)
+            yield txn, cursor
+        share = (inactive_bytes[shards[0]] - before) // len(shards)
+        inactive_bytes[shards[0]] = before
+        for shard in shards:
+            inactive_bytes[shard] = max(0, inactive_bytes.get(shard, 0) + share)
 
     def _repair_local_rows(self, cursor: Any, root: bytes, rows: Iterable[Row]) -> None:
         sides.delete_corrupt_rows(cursor, root)

@@ -82,6 +82,7 @@ class CollectReads(Operation[TxnResponse | None]):
         self.resume(partial(self._on_response, read.read.shard), outcome)
 
     def _on_response(self, shard: Shard, collected: CollectResponse) -> None:
+        self.check_layout()
         found = self._found
         found[shard] = collected
         if len(found) < len(self._parts.parts):

@@ -277,6 +277,7 @@ class Coordinate(Operation[TxnResponse]):
         Waiting before anything is locked elsewhere serializes transactions that conflict on the anchor. One
         whose comparison can no longer succeed then fails without a prepare on any shard.
         """
+        self.check_not_paused()
         if self.waits_for_seats(self.context.seats):
             return
         replica: Replica = self.services.local.replica(self._parts.anchor)
@@ -304,6 +305,7 @@ class Coordinate(Operation[TxnResponse]):
         request = self._request
         if self._owner.is_stopped:
             raise Unavailable("the node is stopping; use another node")
+        self.check_not_paused()
         part = self._parts.parts[self._parts.anchor]
         may_skip_votes = not request.otherwise and self.services.scheduler.has_room
         if may_skip_votes and (key := self._key_being_replaced(replica, part)) is not None:

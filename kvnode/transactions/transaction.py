@@ -28,7 +28,7 @@ from kvnode.routing.writes import StrongWrite, reused_request_id
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.apply_result import ApplyResult
 from kvnode.shard.client_sessions import TxnResult
-from kvnode.shard.evaluate import ReadSet, dependent_keys, locks_of
+from kvnode.shard.evaluate import ReadSet, dependent_keys, locks_of, new_leases
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import RowSet
 from kvnode.shard.row_spans import rows_of_part
@@ -105,8 +105,15 @@ class Transaction(Operation[bytes]):
     def _coordinate(self) -> None:
         request = self._request
         parts = self._parts
-        plan = self.services.planner.plan_write(parts.anchor)
+        plan = self.plan_write(parts.anchor)
         if isinstance(plan, Serve):
+            # The anchor refuses this, because `fail` finds a result from before a split only in a replica.
+            if new_leases(request.then):
+                raise InvalidRequest(
+                    "then",
+                    "new_lease is allowed only in a transaction within one shard; give the keys the same "
+                    "{tag}, or use KV.Grant",
+                )
             traceparent = self.context.timeline.traceparent
             for part in parts.parts.values():
                 part.traceparent = traceparent
@@ -129,9 +136,19 @@ class Transaction(Operation[bytes]):
             self.advance()
         elif not (self.has_large_token and self.defers_response(self._on_response, response)):
             self.services.scheduler.charge(session.work_of(self._request.session))
+            if not isinstance(response, bytes) and not response.served:
+                self._add_served(response)
             self.finish(
                 response if isinstance(response, bytes) else _complete(self._request, response).encode()
             )
+
+    def _add_served(self, response: TxnResponse) -> None:
+        """Complete a result that one shard has stored before a split divided the transaction's keys."""
+        anchor = self._parts.anchor
+        for position in response.read_at:
+            position.shard = anchor % self.services.shard_map.shards_at(position.revision)
+        if (replica := self.services.local.replicas.get(anchor)) is not None:
+            response.served.append(self.services.responses.served(replica, STRONG, b""))
 
     def fail(self, error: KvnodeError) -> None:
         """End the transaction with the error, unless an earlier attempt has executed it."""

@@ -51,6 +51,10 @@ class Reader(Protocol):
     """The source of batches for one watch in one shard: a `Watcher` or a `WatchProxy`."""
 
     @property
+    def token(self) -> bytes:
+        """The resume token after the last response that was read, or empty before the first one."""
+
+    @property
     def is_readable(self) -> bool:
         """True if `read` has work to do. The reader calls its `wake` callback when this becomes true."""
 

@@ -25,6 +25,7 @@ from kvnode.memory_budget import MemoryBudget
 from kvnode.observability.outcomes import outcome_of
 from kvnode.observability.recorder import Recorder
 from kvnode.peer.transport import Transport
+from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.routing import session
 from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.routing.proposer import Proposer
@@ -101,6 +102,8 @@ class WatchManager(Subsystem):
         self._counts = SharedLimit(what, node=self.me)
         self._request_sizes = SharedLimit("bytes of watch requests fit into node.memory_bytes", node=self.me)
         self._is_scheduled = False
+        self._splits = self.shard_map.splits
+        self._subscriptions: dict[Subscription, None] = {}
         self._context = contextvars.copy_context()
         self._tasks = BackgroundTasks(self.loop, self.driver.fatal)
         self._open_slots: dict[Shard, asyncio.Semaphore] = defaultdict(
@@ -124,6 +127,13 @@ class WatchManager(Subsystem):
         for stream in list(self.streams):
             stream.close(Unavailable(f"{self.me} is stopping; resume the watch at another node"))
         self._feeds.close()
+
+    def on_cluster_map(self, cluster_map: ClusterMap) -> None:
+        """After a split, continue the watches in the new shards."""
+        if self._splits != len(cluster_map.splits):
+            self._splits = len(cluster_map.splits)
+            for stream in dict.fromkeys(each.stream for each in self._subscriptions):
+                stream.on_split(len(cluster_map.shards))
 
     async def stop(self) -> None:
         """End all streams, and cancel the watches that are still opening."""
@@ -176,11 +186,13 @@ class WatchManager(Subsystem):
     def open(self, subscription: Subscription) -> None:
         """Open the subscription's reader in the background. If that fails, its watch ends with the error."""
         self.count_watches(1, subscription.size_bytes, subscription.stream.flow)
+        self._subscriptions[subscription] = None
         subscription.opening = self._tasks.start(self._open(subscription), "open a watch")
 
     def close(self, subscription: Subscription) -> None:
         """Close the subscription's reader, and release its share of the limits."""
         self.count_watches(-1, -subscription.size_bytes, subscription.stream.flow)
+        self._subscriptions.pop(subscription, None)
         if subscription.opening is not None:
             subscription.opening.cancel()
         if subscription.reader is not None:
@@ -197,7 +209,7 @@ class WatchManager(Subsystem):
             return False
         request = kv_pb2.WatchRequest()
         request.CopyFrom(subscription.request)
-        request.resume = subscription.reader.token or request.resume
+        request.resume = subscription.resume_token
         subscription.request = request
         self.close(subscription)
         self.open(subscription)
@@ -208,6 +220,8 @@ class WatchManager(Subsystem):
         try:
             # These waits concern only one client, so they do not occupy a slot.
             await self.wait_to_parse(request, subscription.stream.flow)
+            if self.shard_map.is_frozen:
+                await self.opener.services.router.after_handover(self.loop.time() + OPEN_TIMEOUT / 2)
             await self.opener.wait_for_own_writes(
                 request, subscription.shard, self.loop.time() + OPEN_TIMEOUT
             )
@@ -228,7 +242,9 @@ class WatchManager(Subsystem):
         if group is None:
             if request.direct:
                 raise no_replica_error(self.me, subscription.shard)
-            return WatchProxy(self._feeds, request, subscription.shard, subscription.wake)
+            return WatchProxy(
+                self._feeds, request, subscription.shard, self.shard_map.shards, subscription.wake
+            )
         timeline = self.recorder.begin("watch", request.consistency, None)
         stream = subscription.stream
         context = RequestContext(

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from copy import copy
 
 from kvapi.v1 import kv_pb2
 from kvcommon.errors import KvError
-from kvcommon.watch_client import WatchMultiplexer
+from kvcommon.watch_client import WatchMultiplexer, shards_after_split
 from kvnode.errors import KvnodeError
 from kvnode.grpc_status import rebuild_error
 from kvnode.types import Shard
@@ -29,6 +30,7 @@ class WatchProxy:
         multiplexer: WatchMultiplexer,
         request: kv_pb2.WatchRequest,
         shard: Shard,
+        shards: int,
         wake: Callable[[], None],
     ) -> None:
         self._multiplexer = multiplexer
@@ -37,6 +39,8 @@ class WatchProxy:
         self._served: kv_pb2.Served | None = None
         """The position up to which the client has read."""
         self._error: KvnodeError | None = None
+        request = copy(request)
+        request.shards = shards
         self._shard_watch = multiplexer.add(request, shard, CREDIT, self, is_patient=False)
 
     def on_response(self, response: kv_pb2.WatchResponse) -> None:
@@ -49,8 +53,14 @@ class WatchProxy:
 
     def on_error(self, error: KvError) -> None:
         """Record the error that ended the remote watch. `read` raises it after the queued responses."""
-        self._error = rebuild_error(error.reason, error.message, error.metadata)
-        self._wake()
+        if not shards_after_split(error):  # Otherwise this node will switch too, and then resume the watch.
+            self._error = rebuild_error(error.reason, error.message, error.metadata)
+            self._wake()
+
+    @property
+    def token(self) -> bytes:
+        """The resume token after the last response that was read, or empty before the first one."""
+        return b"" if self._served is None else self._served.session
 
     @property
     def is_readable(self) -> bool:

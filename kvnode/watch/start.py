@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from kvapi.v1 import kv_pb2
 from kvnode.codec.messages import AwaitedWrite, OriginPosition, SessionPosition
-from kvnode.errors import Compacted, Unavailable
+from kvnode.errors import Compacted, Unavailable, split_in_progress
 from kvnode.protocol.two_phase_commit.locks import Interval
 from kvnode.routing import session
 from kvnode.routing.operation import Services
@@ -70,12 +70,12 @@ class WatcherOpener:
         resume = session.decode(request.resume)
         # Another generation may have had other shards, so any of its positions concerns this shard.
         is_other_generation = session.is_of_other_generation(resume, self.services.shard_map)
-        token = None if is_other_generation else _latest_position(resume.positions, replica.shard)
-        session_position = (
-            session.position(session.decode(request.session), replica.shard)
-            if request.consistency == SESSION
-            else None
-        )
+        token = None if is_other_generation else _latest(self._covering(resume.positions, replica.shard))
+        session_position = None
+        if request.consistency == SESSION:
+            # The session may have read some of the keys before a split, and others after it.
+            merged = session.ParsedToken(request.session).positions.values()
+            session_position = min(self._covering(merged, replica.shard), key=position_of, default=None)
         await self._wait_for_start(group, request, watch_filter, token, session_position, context)
         start = token or session_position
         # A position beyond the leader's commit index is also from another generation, for example after an
@@ -84,6 +84,8 @@ class WatcherOpener:
             start is not None
             and (start.revision > replica.applied or start.history not in (0, replica.machine.generation))
         )
+        if is_foreign and self.services.shard_map.is_frozen:
+            raise split_in_progress()  # The token may be from a new shard.
         if is_foreign and not request.resync:
             raise Compacted(
                 f"shard {replica.shard}: the token is from another cluster, or refers to changes that this "
@@ -109,6 +111,10 @@ class WatcherOpener:
             watcher.close()
             raise
         return watcher
+
+    def _covering(self, positions: Iterable[SessionPosition], shard: Shard) -> list[SessionPosition]:
+        """Return the positions of a shard, and those of its ancestors from before their splits."""
+        return [each for each in positions if self.services.shard_map.is_covered(shard, each)]
 
     async def _wait_for_start(
         self,
@@ -160,9 +166,7 @@ def _awaited_in(seen: kv_pb2.SessionPosition) -> SessionPosition:
     return position
 
 
-def _latest_position(positions: Sequence[SessionPosition], shard: Shard) -> SessionPosition | None:
-    """Return a token's latest position in the shard, or None if it has none."""
-    candidates = [position for position in positions if position.shard == shard]
+def _latest(candidates: Sequence[SessionPosition]) -> SessionPosition | None:
     return max(
         reversed(candidates), key=lambda position: (position.history, position_of(position)), default=None
     )

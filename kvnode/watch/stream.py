@@ -12,7 +12,7 @@ import math
 from typing import TYPE_CHECKING, Final
 
 from kvapi.v1 import kv_pb2
-from kvnode.errors import KvnodeError, StaleShardMap
+from kvnode.errors import KvnodeError, StaleShardMap, watch_outdated_by_split
 from kvnode.grpc_status import to_operation_error
 from kvnode.runtime.response_memory import Sender
 from kvnode.types import Shard
@@ -47,6 +47,11 @@ class Subscription:
             (request.consistency, bool(request.credit)) if request.combine else self.watch_id
         )
         """Subscriptions with equal keys share one response when they receive the same batch."""
+
+    @property
+    def resume_token(self) -> bytes:
+        """The token after the last response, or else the one with which the subscription has begun."""
+        return (b"" if self.reader is None else self.reader.token) or self.request.resume
 
     def wake(self) -> None:
         """Tell the stream that this subscription has something to send."""
@@ -89,6 +94,22 @@ class Stream:
         for subscription in subscriptions.values():
             self._manager.open(subscription)
 
+    def on_split(self, shards: int) -> None:
+        """Resume each watch in the new shards. A client that has chosen the shard must do that itself."""
+        for watch_id, subscriptions in list(self.running.items()):
+            request = kv_pb2.WatchRequest()
+            request.CopyFrom(next(iter(subscriptions.values())).request)
+            if request.HasField("shard"):
+                self.end(watch_id, watch_outdated_by_split(shards))
+                continue
+            request.resume = b"".join(dict.fromkeys(each.resume_token for each in subscriptions.values()))
+            request.shards = 0
+            self._close_watch(watch_id)
+            try:
+                self.begin(request)
+            except KvnodeError as error:
+                self.end(watch_id, error)
+
     def grant(self, watch_id: int, shard: Shard, credit: int) -> None:
         """Add credit to a subscription. Do nothing if its watch has ended."""
         subscription = self.running.get(watch_id, {}).get(shard)
@@ -98,8 +119,7 @@ class Stream:
                 subscription.wake()
             subscription.credit += credit
 
-    def end(self, watch_id: int, error: KvnodeError | None = None) -> None:
-        """End a watch. If there is an error, send it to the client."""
+    def _close_watch(self, watch_id: int) -> None:
         for subscription in self.running.pop(watch_id, {}).values():
             self.output.due.pop(subscription, None)
             self._manager.close(subscription)
@@ -109,6 +129,10 @@ class Stream:
                 if not subscribers:
                     timer.cancel()
                     del self._progress_timers[interval]
+
+    def end(self, watch_id: int, error: KvnodeError | None = None) -> None:
+        """End a watch. If there is an error, send it to the client."""
+        self._close_watch(watch_id)
         if not self.output.is_closed:
             self.output.error = error
         if error is not None:

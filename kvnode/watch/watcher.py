@@ -115,6 +115,7 @@ class Watcher:
         self._driver = driver
         self._replicas = replicas
         self._map = shard_map
+        self._shards = shard_map.shards if shard_map.splits else 0
         self.wake = wake
         self._may_resync = request.resync
         self._consistency = request.consistency
@@ -452,6 +453,7 @@ class Watcher:
             ordinal=(position & ORDINAL_MAX) % ORDINAL_MAX,
             history=replica.machine.generation,
             generation=self._map.generation,
+            shards=self._shards,
             voted=voted >> ORDINAL_BITS,
             voted_ordinal=(voted & ORDINAL_MAX) % ORDINAL_MAX,
         )

@@ -1,7 +1,4 @@
-"""Write the data directories of three nodes, a backup, and their contents. See tests/frozen/README.md.
-
-The script uses only the SDK and the commands, so that it also runs with the sources of an earlier release.
-"""
+"""Write the data directories of three nodes, a backup, and their contents. See tests/frozen/README.md."""
 
 from __future__ import annotations
 
@@ -21,9 +18,13 @@ import grpc
 import kvclient
 from kvapi.v1.access_pb2 import ListAccessRequest
 from kvapi.v1.access_pb2_grpc import AccessStub
+from kvapi.v1.kv_pb2 import GrantRequest
+from kvapi.v1.kv_pb2_grpc import KVStub
 from kvctl.playground.cluster import Playground, free_base_port
+from tests.support.splitting import split
 
 SHARDS = 2
+"""The final number of shards. Since version 5, the cluster begins with one shard and is split."""
 DAY_S = 86_400
 SETTINGS = {
     "storage.segment_size_bytes": 1 << 20,
@@ -32,6 +33,8 @@ SETTINGS = {
 }
 PENDING = (b"pending/flushed", b"pending/logged")
 """The keys of two eventual writes that only n1 has. Each has its key as its value."""
+SPLIT_LEASE_KEYS = [f"split-lease/{number}" for number in range(4)]
+"""The keys of one lease from before the split. Each child has some of them."""
 ALL_KEYS = {"key": "AA==", "range_end": "AA=="}
 
 
@@ -73,6 +76,12 @@ def contents(cluster: Playground) -> dict[str, Any]:
     }
 
 
+def _grant(cluster: Playground, key: str) -> int:
+    """Grant a lease in a key's shard. A lease of the SDK would end when its client is closed."""
+    with grpc.insecure_channel(cluster.endpoints[0]) as channel:
+        return int(KVStub(channel).Grant(GrantRequest(ttl_ms=DAY_S * 1000, key_text=key), timeout=60).lease)
+
+
 def _write_everything(cluster: Playground, prefix: str, etcd_lease: int) -> None:
     with kvclient.connect_sync(f"{cluster.uri}?timeout=60") as kv:
         for value in ("first", "second"):
@@ -82,8 +91,7 @@ def _write_everything(cluster: Playground, prefix: str, etcd_lease: int) -> None
         kv.put(f"{prefix}/large", bytes(5_000))
         kv.put(f"{prefix}/expiring", "soon", ttl=DAY_S)
         kv.put(f"{prefix}/{{queue}}/", "job", sequential=True)
-        lease = kv.lease(DAY_S).__enter__()  # Leaving the block would revoke it.
-        kv.put(f"{prefix}/leased", "held", lease=lease)
+        kv.put(f"{prefix}/leased", "held", lease=_grant(cluster, f"{prefix}/leased"))
         kv.put(f"{prefix}/deleted", "gone")
         kv.delete(f"{prefix}/deleted")
         kv.put(f"{prefix}/eventual", "later", consistency="eventual")
@@ -97,6 +105,16 @@ def _write_everything(cluster: Playground, prefix: str, etcd_lease: int) -> None
         etcd(cluster, "kv/put", key=key, value=key, lease=lease)
     _kvctl(cluster, "role", "set", prefix, "--read", prefix)
     _kvctl(cluster, "user", "set", f"{prefix}-user", prefix)
+
+
+def _split_with_lease(cluster: Playground) -> int:
+    """Split the cluster, and return the id of the lease that `SPLIT_LEASE_KEYS` have."""
+    lease = _grant(cluster, SPLIT_LEASE_KEYS[0])
+    with kvclient.connect_sync(f"{cluster.uri}?timeout=60") as kv:
+        for key in SPLIT_LEASE_KEYS:
+            kv.put(key, "held", lease=lease)
+    split(cluster, SHARDS)
+    return lease
 
 
 def _leave_pending_writes(cluster: Playground) -> None:
@@ -118,14 +136,15 @@ def _anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
 def main(target: Path) -> None:
     with (
         tempfile.TemporaryDirectory() as root,
-        Playground.create(root, 3, free_base_port(6), shards=SHARDS, settings=SETTINGS, etcd=True) as cluster,
+        Playground.create(root, 3, free_base_port(6), shards=1, settings=SETTINGS, etcd=True) as cluster,
     ):
         cluster.create_keyspace()
         _write_everything(cluster, "flushed", 1)
+        lease = _split_with_lease(cluster)
         cluster.down()
         cluster.up()
         _write_everything(cluster, "logged", 2)
-        expected = {"cluster": cluster.cluster_id, "contents": contents(cluster)}
+        expected = {"cluster": cluster.cluster_id, "split lease": lease, "contents": contents(cluster)}
         (target / "backup.kvb").unlink(missing_ok=True)
         _kvctl(cluster, "backup", str(target / "backup.kvb"))
         _leave_pending_writes(cluster)

@@ -14,10 +14,13 @@ from typing import Any
 
 import pytest
 
+from kvapi.v1 import kv_pb2
+from kvcommon.hashing import shard_of
 from kvctl.playground.cluster import Playground
 from kvnode import cluster_version
+from kvnode.protocol.placement import split
 from tests.frozen.logs import FROZEN
-from tests.frozen.write_data import PENDING, SETTINGS, SHARDS, contents, etcd
+from tests.frozen.write_data import PENDING, SETTINGS, SHARDS, SPLIT_LEASE_KEYS, contents, etcd
 from tests.support import harness
 from tests.support.cluster import create_cluster
 from tests.support.restored import kvnode, restore
@@ -76,6 +79,18 @@ def test_data_directories_are_opened(version: int, tmp_path: Path) -> None:
         with harness.connect_sync(cluster) as kv:
             assert [item.value for item in kv.range(prefix="pending/")] == list(PENDING)
         check_contents(cluster, version)
+
+
+@pytest.mark.parametrize("version", [each for each in SUPPORTED if each >= split.CLUSTER_VERSION_MIN])
+async def test_lease_from_before_a_split_ends_in_all_children(version: int, tmp_path: Path) -> None:
+    assert {shard_of(key.encode(), SHARDS) for key in SPLIT_LEASE_KEYS} == set(range(SHARDS))
+    cluster = cluster_on_frozen_data(version, tmp_path)
+    request = kv_pb2.RevokeRequest(lease=expected_of(version)["split lease"])
+    with running(cluster):
+        async with harness.connect(cluster) as kv, harness.connect_node(cluster.endpoints[0]) as node:
+            assert all([await kv.get(key) for key in SPLIT_LEASE_KEYS])
+            await harness.until_async(lambda: node.kv.Revoke(request, timeout=harness.REQUEST_TIMEOUT_S))
+            assert not any([await kv.get(key) for key in SPLIT_LEASE_KEYS])
 
 
 @pytest.mark.parametrize("version", ALL)

@@ -9,6 +9,7 @@ from tests.nemesis import check
 from tests.nemesis.checker import WORKLOADS, check_history
 from tests.nemesis.faults import IsolateLeader, Kill, Pause, Restart
 from tests.nemesis.run import PROGRESS_OPS, Plan, run
+from tests.nemesis.split import Split, shards_at
 from tests.nemesis.summary import faults, killed_processes, outcomes, summary
 from tests.sim.history import Outcome
 
@@ -41,6 +42,13 @@ async def test_series_of_kills_reaches_its_count_and_checker_detects_lost_write(
     last_read = next(op for op in reversed(history.of("set")) if op.op == "read" and op.key == added.key)
     last_read.value.remove(added.value)
     assert [failure.key for failure in check_history(history)] == [added.key + added.value]
+
+
+async def test_all_workloads_pass_across_a_split(tmp_path: Path) -> None:
+    history, failures = await run(Plan(3.0, "split", tmp_path, shards=1, faults=[Split.kind]))
+    assert not failures, "\n".join([*map(str, failures), summary(history)])
+    assert len(faults(history)) > 1, "no other fault was aimed at the split"
+    assert {shards_at(op.revision, 1) for op in history.of("register") if op.revision} >= {1, 2}
 
 
 def _falsified(path: Path) -> Path:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -12,11 +13,12 @@ import pytest
 import kvclient
 from kvapi.v1 import cluster_pb2
 from kvcommon.hashing import shard_of
+from kvctl.cli.errors import CliError
 from kvctl.playground.cluster import Playground, PlaygroundError
-from kvnode.cluster_version import MAX_SUPPORTED
+from kvnode.cluster_version import MAX_SUPPORTED, MIN_SUPPORTED
 from tests.frozen.write_data import ALL_KEYS, etcd
 from tests.integration.test_members import kvctl
-from tests.support import builds, harness
+from tests.support import builds, client_across_split, harness, splitting
 from tests.support.cluster import STABLE_LEADERS, create_cluster, start_cluster
 
 pytestmark = pytest.mark.any_transport
@@ -116,10 +118,10 @@ async def test_rolling_upgrade_can_be_rolled_back_until_finished(tmp_path: Path)
     """An earlier commit is upgraded to this build under load, with a rollback, and no write fails or is lost.
 
     The upgrade cannot be finished until all nodes run the new build. Afterwards, the old one rejects the data
-    directory with a clear message.
+    directory with a clear message. The shards can be split only after the upgrade is finished.
     """
     old = builds.build_of(builds.PREVIOUS, tmp_path / "previous")
-    new = builds.NEXT_RELEASE
+    new = builds.THIS_BUILD
     with start_cluster(settings=SETTINGS, shards=4, command=old, etcd=True) as cluster:
         async with harness.connect(cluster) as client:
             load = Load(client)
@@ -145,15 +147,38 @@ async def test_rolling_upgrade_can_be_rolled_back_until_finished(tmp_path: Path)
             await switch("n3", old)
             for name in cluster.names:
                 await switch(name, new)
-            assert f"version is now {MAX_SUPPORTED + 1}" in await _finish(cluster)
-            await switch("n2", new)
+            with pytest.raises(CliError, match=f"has version {MIN_SUPPORTED}: .* node finish-upgrade"):
+                await asyncio.to_thread(splitting.start_split, cluster, 8)
+            assert f"version is now {MAX_SUPPORTED}" in await _finish(cluster)
+            await asyncio.to_thread(splitting.split, cluster, 8)
+            await load.progress()
+            await switch("n2", new, kill=True)
             await load.stop_and_check(cluster)
         harness.await_log(cluster, "n1", "snapshot installed")
         cluster.stop("n3")
         with pytest.raises(PlaygroundError) as refused:
             _start(cluster, "n3", old)
-        assert f"has data format {MAX_SUPPORTED + 1}, from a newer release" in refused.value.log_tail
+        assert f"has data format {MAX_SUPPORTED}, from a newer release" in refused.value.log_tail
         _start(cluster, "n3", new)
+
+
+def test_previous_sdk_works_or_fails_clearly_across_a_split(tmp_path: Path) -> None:
+    script = f"import runpy; runpy.run_path({client_across_split.__file__!r}, run_name='__main__')"
+    python = builds.python_of(builds.PREVIOUS, tmp_path / "previous", script)
+    with (
+        start_cluster(shards=1, settings=STABLE_LEADERS) as cluster,
+        subprocess.Popen(
+            [*python, harness.uri(cluster)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        ) as client,
+    ):
+        try:
+            assert client.stdout
+            assert client.stdout.readline().startswith(str(tmp_path))
+            splitting.split(cluster, 4)
+            client.communicate("\n", timeout=2 * harness.CONVERGENCE_TIMEOUT_S)
+        finally:
+            client.kill()
+        assert client.returncode == 0
 
 
 def test_build_with_a_changed_rule_cannot_open_a_data_directory() -> None:

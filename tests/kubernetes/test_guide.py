@@ -152,7 +152,7 @@ def declare(guide: Guide) -> None:
 
 
 def add_node(guide: Guide) -> None:
-    """The upgrade adds a member without a restart of any pod."""
+    """The upgrade adds a member, and the shards are split, without a restart of any pod."""
     before = guide.nodes(3)
     guide.follow("Add nodes")
     assert guide.members() == ["0", "1", "2", "3"]

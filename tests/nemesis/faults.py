@@ -47,6 +47,8 @@ class FaultTarget:
         """Held by a fault that removes data, until the data is restored or replicated elsewhere."""
         self.members = {name: name for name in self.addresses}
         """The member name of each node, which changes when the node is replaced."""
+        self.shards = playground.shards
+        """The number of shards that all nodes have. During a split, some may already have more."""
         self._client = faults.FaultClient(timeout_s=2.0)
 
     def close(self) -> None:
@@ -329,7 +331,7 @@ class IsolateLeader(Partition):
 
     async def injections(self, target: FaultTarget) -> list[tuple[str, fault_pb2.InjectedFault]]:
         """Look up the current leader and drop all traffic between it and the other nodes."""
-        self.facts["shard"] %= target.playground.shards
+        self.facts["shard"] %= target.shards
         self.nodes = [await target.leader(self.facts["shard"]) or self.nodes[0]]
         return await super().injections(target)
 

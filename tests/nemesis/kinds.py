@@ -9,11 +9,12 @@ from tests.support import harness
 from .admin_ops import ADMIN_OPS, RotateCertificates
 from .faults import INJECTED_FAULTS, PROCESS_FAULTS, Fault
 from .member_faults import MEMBER_FAULTS, ReplaceDisk
+from .split import SPLITS
 
 FAULTS: dict[str, type[Fault]] = {
-    fault.kind: fault for fault in (*PROCESS_FAULTS, *INJECTED_FAULTS, *MEMBER_FAULTS, *ADMIN_OPS)
+    fault.kind: fault for fault in (*PROCESS_FAULTS, *INJECTED_FAULTS, *MEMBER_FAULTS, *ADMIN_OPS, *SPLITS)
 }
-WEIGHTS = {"kill": 3, "pause": 3, "partition": 3, "isolate-leader": 2}
+WEIGHTS = {"kill": 3, "pause": 3, "partition": 3, "isolate-leader": 2, "split": 3}
 """The relative frequency of each kind. Kinds that are not listed have the weight 1."""
 
 

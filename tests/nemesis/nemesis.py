@@ -83,7 +83,7 @@ async def kill_repeatedly(
         await asyncio.sleep(rng.uniform(0.0, KILL_PAUSE_S_MAX))
         nodes = names if kind is KillAll else [rng.choice(names)]
         if kind is KillLeader:
-            nodes = [await target.leader(rng.randrange(target.playground.shards))]
+            nodes = [await target.leader(rng.randrange(target.shards))]
         down_s = rng.uniform(0.0, KILL_PAUSE_S_MAX)
         if all(nodes):  # A shard has no leader during an election.
             await kind(nodes, down_s).run(target, number)

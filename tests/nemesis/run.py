@@ -39,6 +39,7 @@ from .kinds import FAULTS, faults_for
 from .nemesis import execute, heal_all, kill_repeatedly, schedule
 from .owners import SITE
 from .record import History, Recorder
+from .split import Split
 from .summary import progress
 from .workload import Client, Failure, Workload, pinned
 
@@ -55,7 +56,8 @@ CLOSING_S_MAX = 30.0
 NODES_MAX = 5
 PARTITION_MINUTES_MAX = 59
 """Nodes reject an injected fault that lasts more than an hour."""
-INJECTED_KINDS = [fault.kind for fault in INJECTED_FAULTS]
+INJECTED_KINDS = [*(fault.kind for fault in INJECTED_FAULTS), Split.kind]
+"""The faults that need the nodes' fault injection service."""
 
 
 @dataclass(frozen=True)
@@ -238,11 +240,10 @@ class _Run:
         ops = self.recorder.history.ops
         began = time.monotonic()
         before = len(ops)
+        shards = self.target.shards
 
         async def write_to_shard(shard: int) -> None:
-            key = next(
-                key for n in range(10_000) if shard_of(key := b"progress/%d" % n, self.plan.shards) == shard
-            )
+            key = next(key for n in range(10_000) if shard_of(key := b"progress/%d" % n, shards) == shard)
             last: kvclient.KvError | None = None
             while time.monotonic() - began < PROGRESS_S_MAX:
                 try:
@@ -265,7 +266,7 @@ class _Run:
                     return
                 await asyncio.sleep(0.05)
 
-        await asyncio.gather(*map(write_to_shard, range(self.plan.shards)))
+        await asyncio.gather(*map(write_to_shard, range(shards)))
         seconds = time.monotonic() - began
         self.recorder.fault(
             "heal", -1, "note", [], f"every shard accepts strong writes {seconds:.1f} s after healing"
@@ -322,7 +323,8 @@ def _arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--faults",
         type=kinds,
-        help=f"any of {','.join(FAULTS)}, or empty for none; default: all that the workloads tolerate",
+        help=f"any of {','.join(FAULTS)}, or empty for none; default: all that the workloads tolerate, "
+        "but split only for half of the seeds",
     )
     workloads = _names(list(WORKLOADS), "workload")
     parser.add_argument(
@@ -344,12 +346,14 @@ def _arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line, and return its exit code."""
     given = _arguments(arguments)
+    seed = given.seed or f"{random.randrange(1 << 32)}"
     if given.kills:
         given.minutes = 0
         given.faults = []
     elif given.faults is None:
         given.faults = faults_for(given.workloads)
-    seed = given.seed or f"{random.randrange(1 << 32)}"
+        if random.Random(f"{seed}/split").random() < 0.5:  # Otherwise no long run would keep few shards.
+            given.faults.remove(Split.kind)
     directory = given.out or Path("build/nemesis") / seed
     if given.plan:
         for planned in schedule(

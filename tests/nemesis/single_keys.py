@@ -17,6 +17,7 @@ from tests.sim.history import Kind, Operation, Outcome, check_revision_order
 from tests.sim.linearizability import check_linearizability
 
 from .record import History, Op
+from .split import shards_at
 from .workload import FINAL_TIMEOUT_S, Client, Failure, Pinned, Workload
 
 STEPS_MAX = 1_000_000
@@ -115,7 +116,7 @@ class _SingleKeys(Workload):
 
 
 def as_operations(ops: Iterable[Op], shards: int) -> list[Operation]:
-    """Convert operations for the simulator's checkers."""
+    """Convert operations for the simulator's checkers. `shards` is the number at the start of the run."""
     return [
         Operation(
             id=op.id,
@@ -131,7 +132,7 @@ def as_operations(ops: Iterable[Op], shards: int) -> list[Operation]:
             outcome=op.outcome,
             revision=op.revision,
             found=op.found,
-            shard=shard_of(op.key.encode(), shards),
+            shard=shard_of(op.key.encode(), shards_at(op.revision or 0, shards)),
             note=op.note,
         )
         for op in ops

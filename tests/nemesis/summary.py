@@ -58,6 +58,7 @@ def gaps(history: History) -> list[tuple[float, float, int]]:
     """Return the intervals between acknowledged strong writes during the fault phase.
 
     Each is a tuple (duration, start, shard), with times in seconds. Shard -1 stands for the whole cluster.
+    The children of a split count as the shard in which their keys were at the start.
     """
     end = float(history.header.get("seconds", 0.0))
     shards = int(history.header.get("shards", 1))

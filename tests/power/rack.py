@@ -23,8 +23,8 @@ SURVIVING_SHARES = (0.0, 0.5, 0.9, 1.0)
 class Rack:
     """A cluster with one power supply, and the load on it. It begins without power."""
 
-    def __init__(self, directory: Path, file_systems: Sequence[str]) -> None:
-        self.cluster = create_cluster(directory / "cluster", len(file_systems), 4, SETTINGS)
+    def __init__(self, directory: Path, file_systems: Sequence[str], shards: int) -> None:
+        self.cluster = create_cluster(directory / "cluster", len(file_systems), shards, SETTINGS)
         self.load = Load()
         self._off = directory / "off"
         self._mount_point = directory / "mount"
@@ -102,11 +102,11 @@ class Rack:
 
 
 @contextmanager
-def powered_rack(directory: Path, *file_systems: str) -> Iterator[Rack]:
+def powered_rack(directory: Path, *file_systems: str, shards: int = 4) -> Iterator[Rack]:
     """Provide one stopped node on each file system. A failure leaves the logs and images in `directory`."""
     for file_system in file_systems:
         require(file_system)
-    rack = Rack(directory, file_systems)
+    rack = Rack(directory, file_systems, shards)
     try:
         rack.switch_on()
         yield rack

@@ -18,11 +18,13 @@ from kvctl.playground.cluster import PlaygroundError
 from tests.power.disk import FILE_SYSTEMS
 from tests.power.load import KINDS, LostWrites
 from tests.power.rack import Rack, powered_rack
-from tests.support import harness
+from tests.support import harness, splitting
 
 ROUNDS = int(os.environ.get("POWER_ROUNDS", "2"))
 CYCLE_FLUSHES = 40
 """About this many flushes of the disk's cache span a segment roll, a flush of the store and a truncation."""
+SPLIT_FLUSHES = {"copy": 10, "handover": 15, "commit": 6, "switch": 6}
+"""For each step of a split, the power fails within this many flushes after a node has logged it."""
 NODE_WITHOUT_SYNCS = """
 import os, runpy
 os.fsync = os.fdatasync = lambda descriptor: None
@@ -118,6 +120,20 @@ async def cut_without_majority(rack: Rack) -> None:
         await rack.power_failure()
 
 
+async def cut_during_split(rack: Rack, shards: int, step: str) -> None:
+    steps = splitting.Steps(rack.cluster)
+
+    def fail_at_step() -> None:
+        assert steps.wait(step), f"the split has not reached the step {step}"
+        schedule_failure(rack, SPLIT_FLUSHES[step])
+
+    async with rack.writing_until_cut():
+        await rack.load.progress(*KINDS, writes=10)
+        await asyncio.to_thread(splitting.start_split, rack.cluster, shards)
+        await asyncio.to_thread(fail_at_step)
+        await rack.power_failure()
+
+
 @pytest.mark.smoke
 @on_each_file_system
 async def test_cut_after_the_wal_was_truncated_loses_nothing(tmp_path: Path, file_system: str) -> None:
@@ -144,6 +160,25 @@ async def test_cut_of_three_nodes_loses_nothing(tmp_path: Path) -> None:
         for cut in (cut_under_load, cut_during_catch_up, cut_without_majority) * ROUNDS:
             await cut(rack)
             await rack.recover()
+
+
+@pytest.mark.parametrize(
+    "file_systems", [*((each,) for each in FILE_SYSTEMS), FILE_SYSTEMS], ids=[*FILE_SYSTEMS, "three nodes"]
+)
+async def test_cut_during_a_split_loses_nothing(tmp_path: Path, file_systems: tuple[str, ...]) -> None:
+    """The split also finishes by itself after the cut, and after a second one during the recovery."""
+    for number in range(ROUNDS):
+        with powered_rack(tmp_path / str(number), *file_systems, shards=1) as rack:
+            await rack.recover()
+            shards = 1
+            for step in random.sample(list(SPLIT_FLUSHES), len(SPLIT_FLUSHES)):
+                shards *= 2
+                await cut_during_split(rack, shards, step)
+                if number % 2:
+                    await cut_during_start(rack)
+                rack.start()
+                splitting.await_split(rack.cluster, shards)
+                await rack.recover()
 
 
 @smoke_on_ext4

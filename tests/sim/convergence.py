@@ -28,7 +28,7 @@ async def require_progress(world: World, when: str, through: Sequence[str], boun
     Each request is sent through every node in `through`.
     """
     start = world.loop.now
-    shards = world.config.cluster.shards
+    shards = world.shards
     puts = [write_to(shard, shards) for shard in range(shards)]
     required: dict[str, Any] = {
         f"strong write of shard {shard}": request for shard, request in enumerate(puts)
@@ -57,7 +57,7 @@ async def require_progress(world: World, when: str, through: Sequence[str], boun
 
 def disagreement(world: World) -> str:
     """Describe why the replicas have not converged yet. Return "" if they have."""
-    for shard in range(world.config.cluster.shards):
+    for shard in range(world.shards):
         states = {}
         for name, sim in world.nodes.items():
             if sim.lost or not sim.belongs:

@@ -39,7 +39,7 @@ def copy_directory(sim: SimNode) -> Directory:
     """Return a copy of a running node's data directory, like a snapshot of its volume."""
     assert sim.node is not None
     identity = sim.node.core.identity
-    shards = (*range(sim.world.config.cluster.shards), NODE_ROWS)
+    shards = (*range(sim.world.shards), NODE_ROWS)
     rows: dict[Shard, list[tuple[bytes, bytes | None]]] = {
         s: list(sim.store.scan(s, b"", None)) for s in shards
     }

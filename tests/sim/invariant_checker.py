@@ -14,7 +14,7 @@ It also installs the checks of the `*_invariants` modules, `staleness` and `lock
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -23,14 +23,20 @@ from kvapi.v1 import election_pb2, kv_pb2, replication_pb2
 from kvcommon.hashing import shard_of
 from kvnode import rules
 from kvnode.codec.messages import AppendResponse, ShardAppend
+from kvnode.errors import Corrupt
 from kvnode.protocol.eventual.write import Write
+from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.protocol.raft.role import Role
-from kvnode.runtime.wal_replay import SNAPSHOT_MARK
+from kvnode.runtime.wal_replay import SNAPSHOT_MARK, SPLIT_MAP_ROW
+from kvnode.shard.pending_rows import LOCAL
+from kvnode.shard.row_layout import DATA, Position
 from kvnode.shard.superseded import operation_id
 from kvnode.shard.version import Version, decode_version
+from kvnode.storage.live_records import NODE_ROWS
 from kvnode.storage.records import EntryRecord
 from kvnode.storage.wal_index import Block, Span, retained_name
 from kvnode.types import Entry, Hlc, Index, NodeName, Origin, Shard, Term
+from tests.support.snapshot_rows import checked
 
 from .coroutine_hooks import watch_backups
 from .durable import removed_shards
@@ -100,6 +106,10 @@ class InvariantChecker:
         self.coalesced: set[str] = set()
         """The eventual writes that the log has skipped. They also count as superseded."""
         self.superseded: dict[str, tuple[Index, int]] = {}
+        self.quarantined: set[str] = set()
+        """The superseded writes that have outlived the shard's memory of deletions."""
+        self._first_rows: dict[tuple[Shard, Index], list[tuple[bytes, bytes]]] = {}
+        self._ordinals: dict[tuple[Shard, Index], int] = {}
         self.operation_ids: dict[bytes, str] = {}
         """The operation id of every sequenced eventual write, by value."""
         self.stamps: dict[str, Timestamps] = {}
@@ -133,12 +143,35 @@ class InvariantChecker:
         self.revisions.update(lost_revisions)
         self.staleness.first_index = index
         for key, value in values.items():
-            written = self.written.setdefault(shard_of(key, self._world.config.cluster.shards), [])
+            written = self.written.setdefault(shard_of(key, self._world.final_shards), [])
             written.append(Written(index, len(written) + 1, "put", key, value, None, False, index))
 
     def operation_id(self, shard: Shard, origin: Origin, sequence: int) -> str:
         """Return the id of an eventual write as clients see it. After a restore it names the generation."""
         return operation_id(shard, origin, sequence) + self._operation_suffix
+
+    def on_switched(self, sim: SimNode, shards: Collection[Shard]) -> None:
+        """Check the shards to which a store has just switched, and compare them with their other replicas."""
+        world = self._world
+        split = ClusterMap.FromString(sim.store.get(NODE_ROWS, SPLIT_MAP_ROW) or b"").splits[-1]
+        if split.shards_after > world.shards:
+            world.earlier.append((split.shards_before, split.first_index))
+            world.shards = split.shards_after
+            world.counts["splits"] += 1
+        for shard in shards:
+            sim.durable.on_replaced(shard)
+            rows = [row for row in sim.store.scan(shard, b"", None) if not row[0].startswith(LOCAL)]
+            try:
+                checked(rows, Position(split.first_index, split.first_term))
+            except Corrupt as error:
+                world.violate("a split creates whole shards", f"{sim.name}, shard {shard}: {error}")
+            if any(key[:1] == DATA and shard_of(key[1:], split.shards_after) != shard for key, _ in rows):
+                world.violate("a key has one owner", f"{sim.name}, shard {shard}")
+            first = self._first_rows.setdefault((shard, split.first_index), rows)
+            if different := sorted({*first} ^ {*rows}):
+                world.violate(
+                    "the replicas of a new shard are equal", f"{sim.name}, {shard}: {different[:2]}"
+                )
 
     def watch(self, sim: SimNode, node: Node) -> None:
         """Install the checks in a node that has just been constructed."""
@@ -214,11 +247,14 @@ class InvariantChecker:
         def open_and_watch(shard: Shard, voters: Any, recovery: Any, former: Replica | None = None) -> None:
             open_replica(shard, voters, recovery, former)
             replica = node.replicas[shard]
-            for forgotten in sim.durable.on_replica_added(replica):
+            is_child = replica.applied > 0
+            if is_child:
+                self._check_hash(sim, replica)
+            for forgotten in [] if is_child else sim.durable.on_replica_added(replica):
                 self._world.violate(
                     "hard state outlives a removed replica", f"{sim.name}, shard {shard}: {forgotten}"
                 )
-            self._world.counts["replicas taken"] += 1
+            self._world.counts["replicas taken"] += not is_child
             self._watch_replica(sim, node, replica)
 
         node.core.replica_set.open = open_and_watch  # type: ignore[method-assign]
@@ -386,9 +422,9 @@ class InvariantChecker:
             is_eventual: bool,
             revision: Index = 0,
         ) -> None:
-            written = self.written.setdefault(shard, [])
+            written = self.written.setdefault(shard_of(key, self._world.final_shards), [])
             place = machine.applied + 1
-            ordinal = written[-1].ordinal + 1 if written and written[-1].place == place else 1
+            ordinal = self._ordinals[shard, place] = self._ordinals.get((shard, place), 0) + 1
             before = old.value if old else None
             written.append(
                 Written(place, ordinal, kind, key, value or b"", before, is_eventual, revision or place)
@@ -398,6 +434,8 @@ class InvariantChecker:
 
         def write_and_note(key: bytes, value: bytes | None, old: Version | None, **fields: Any) -> None:
             write(key, value, old, **fields)
+            if shard_of(key, self._world.shards_at(machine.applied)) != shard:
+                self._world.violate("a key has one owner", f"shard {shard} writes {key!r}")
             revision = fields["revision"]
             if is_first():
                 note("delete" if value is None else "put", key, value, old, bool(placed), revision)
@@ -410,7 +448,9 @@ class InvariantChecker:
                 if placed:
                     applied = self._note_eventual(shard, revision, placed[0], applied)
                     self.eventual_indexes[applied.operation_id] = machine.applied + 1
-                self.applied.setdefault(shard, {}).setdefault(machine.applied + 1, []).append(applied)
+                self.applied.setdefault(shard_of(key, self._world.final_shards), {}).setdefault(
+                    machine.applied + 1, []
+                ).append(applied)
 
         def place_and_note(index: Index, now: int, eventual: Write) -> None:
             placed.append(eventual)
@@ -428,6 +468,8 @@ class InvariantChecker:
                     index,
                     lost.outcome.by,
                 )
+                if lost.outcome.reason == kv_pb2.SUPERSEDED_REASON_HORIZON:
+                    self.quarantined.add(self.operation_id(shard, origin, eventual.sequence))
                 self._world.counts["superseded"] += 1
                 note("superseded", eventual.key, eventual.value, None, True)
 

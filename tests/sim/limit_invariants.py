@@ -80,7 +80,7 @@ class NodeQueues:
         self._coordinators = node.serving.two_phase.coordinators
         self._pushes = node.serving.two_phase.pushes
         self._outbox = node.peers.outbox
-        self._shards = node.config.cluster.shards
+        self._shard_map = node.core.shard_map
 
     def read(self) -> list[Queue]:
         """Return the current sizes and limits."""
@@ -92,7 +92,7 @@ class NodeQueues:
             (
                 "pushed transactions",
                 len(self._pushes._tasks),
-                2 * self._shards * pushes.IN_FLIGHT_PER_ANCHOR_MAX,
+                2 * self._shard_map.shards * pushes.IN_FLIGHT_PER_ANCHOR_MAX,
             ),
         ]
         for peer, link in self._outbox._clients.items():
@@ -199,11 +199,11 @@ class LimitInvariants:
                 self.check(sim, replica.shard, list(state_machine_tables(replica)))
             return due
 
-        def propose_and_check(proposals: Any) -> None:
+        def propose_and_check(proposals: Any, is_map: bool = False) -> None:
             for waiter, _ in proposals:
                 if isinstance(waiter, Operation):
                     self.check_deadline(sim, node.loop.time(), waiter.context.deadline)
-            propose(proposals)
+            propose(proposals, is_map)
 
         replica.ready = ready_and_check  # type: ignore[method-assign]
         replica.propose = propose_and_check  # type: ignore[method-assign]

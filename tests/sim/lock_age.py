@@ -91,7 +91,7 @@ class LockAge:
                 self._disconnected_at[ends] = now
         known = self._healthy
         self._healthy = {}
-        for shard in range(world.config.cluster.shards):
+        for shard in range(world.shards):
             found = self._health(shard)
             if found is not None:
                 before = known.get(shard)

@@ -170,7 +170,14 @@ class SimNode:
                     f"{self.name}, shard {shard}: {list(kept)}",
                 )
 
+        switch_all = self.store.switch_all
+
+        def switch_all_and_check(rows: Any, node_rows: Any) -> None:
+            switch_all(rows, node_rows)
+            self.world.checker.on_switched(self, list(rows))
+
         self.store.switch = switch  # type: ignore[method-assign]
+        self.store.switch_all = switch_all_and_check  # type: ignore[method-assign]
 
     @property
     def up(self) -> bool:

@@ -148,6 +148,10 @@ PREFIX_POINTS = (
     *_messages(("forwarded DeletePrefix",), ("DeletePrefix",)),
     *_both(["apply of delete_prefix"]),
 )
+SPLIT_POINTS = (
+    *_messages(("SplitStep",), ()),
+    *_both(["store staging for a split", "store switch for a split"]),
+)
 KEYSPACE_COMMANDS = ("keyspace", "keyspace_collect", "keyspace_step")
 KEYSPACE_POINTS = (
     *_messages(
@@ -179,6 +183,7 @@ CRASH_POINTS = (
     *PREFIX_POINTS,
     *KEYSPACE_POINTS,
     *REPAIR_POINTS,
+    *SPLIT_POINTS,
     *FULL_DISK_POINTS,
 )
 """All crash points. A run that reaches an unlisted one fails."""
@@ -273,6 +278,8 @@ class CrashPoints:
         store.commit = self.around(sim, "store commit", store.commit)
         store.stage = self.around(sim, "store staging", store.stage)
         store.switch = self.around(sim, "store switch", store.switch)
+        store.restage = self.around(sim, "store staging for a split", store.restage)
+        store.switch_all = self.around(sim, "store switch for a split", store.switch_all)
         store.sweep = self.around(sim, "store sweep", store.sweep)
 
     def watch_log(self, sim: SimNode, node: Node) -> None:

@@ -209,6 +209,10 @@ class RaftInvariants:
 
     def _check_votes(self, sim: SimNode, replica: Replica) -> None:
         raft = replica.raft
+        if any(first == raft.log.offset for _, first in self._world.earlier) and (
+            raft.term == raft.log.offset_term
+        ):
+            return  # A split has appointed the leader.
         voted = []
         for name in raft.configuration.electorate:
             voter = self._world.nodes[name]

@@ -142,10 +142,7 @@ class RecordedClient(Client):
         self._note(record)
         shard_revisions: dict[int, int] = {}
         for key, revision in revisions.items():
-            if (
-                shard_revisions.setdefault(shard_of(key, self.world.config.cluster.shards), revision)
-                != revision
-            ):
+            if shard_revisions.setdefault(shard_of(key, self.world.final_shards), revision) != revision:
                 self.world.violate("a transaction has one revision in each shard", str(record))
         matches = [
             holds(comparison, reads[comparison.key]) for comparison in compare if comparison.key in reads

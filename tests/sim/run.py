@@ -25,7 +25,7 @@ from .faults import SCENARIOS
 from .history import Violation
 from .minimise import minimise
 from .named_crash_points import CRASH_POINTS, table
-from .simulation import BUSY, Result, simulate
+from .simulation import BUSY, SPLIT, Result, simulate
 from .trace import window
 
 ROOT = Path(__file__).parents[2]
@@ -242,6 +242,7 @@ def main() -> int:
     parser.add_argument(
         "--jobs", type=int, default=os.cpu_count() or 1, help="number of processes (default: one per core)"
     )
+    parser.add_argument("--splits", action="store_true", help="split the shards in every run, not in half")
     parser.add_argument("--keep-going", action="store_true", help="do not stop at the first failure")
     parser.add_argument(
         "--tail", type=int, default=60, help="number of trace lines to show for a failure (default: 60)"
@@ -258,7 +259,7 @@ def main() -> int:
     if arguments.seed is not None:
         return _replay(arguments)
     fresh = secrets.token_hex(3)
-    prefixes = (fresh, BUSY + fresh)
+    prefixes = [busy + split + fresh for busy in ("", BUSY) for split in ("", SPLIT)[arguments.splits :]]
     numbers = itertools.count(0 if arguments.first is None else arguments.first)
     names = (
         str(number) if arguments.first is not None else secrets.choice(prefixes) + f".{number}"

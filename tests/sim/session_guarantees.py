@@ -43,7 +43,9 @@ def check_read_your_writes(world: World, workload: Workload) -> list[Violation]:
             outcome.state is EventualState.SUPERSEDED and missed.operation_id not in world.checker.coalesced
         )
         unacknowledged = any(not write.is_in_token for write in by_key[read.key])
-        if later or (is_superseded and unacknowledged):
+        if missed.operation_id in world.checker.quarantined:
+            world.counts["a session's write was quarantined"] += 1
+        elif later or (is_superseded and unacknowledged):
             world.counts["a session's write lost against one with an unknown outcome"] += 1
         else:
             found.append(Violation("read your writes", f"{read}; the missed write is {outcome}"))

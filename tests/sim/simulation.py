@@ -66,6 +66,7 @@ from .workloads.queues import Queues
 from .workloads.revocation import Revocations, authenticate_sdk_clients
 from .workloads.sdk import SdkWorkload
 from .workloads.sequences import Sequences
+from .workloads.splits import Splits
 from .workloads.tenants import Tenants
 from .workloads.upgrade import UpgradeWorkload
 from .workloads.watches import Watchers
@@ -75,6 +76,8 @@ from .world import World, log_to
 STEPS_MAX = 6_000_000
 BUSY = "busy-"
 """The prefix of the seeds in which work takes time."""
+SPLIT = "split-"
+"""The part of the seeds in which an operator splits the shards."""
 WORK_UNITS_S = (2e-6, 20e-6)
 SEED_PREFIXES = {"bootstrap": "founding", "corruption": "damage", "upgrade": "levels"}
 """A scenario's name is part of its random seed. Renamed scenarios keep their former names for that purpose,
@@ -195,6 +198,12 @@ def work_unit_s_of(scenario: str, seed: str) -> float:
     return random.Random(f"{scenario}/{seed}/work").choice(WORK_UNITS_S) if seed.startswith(BUSY) else 0.0
 
 
+def _split_targets(rng: random.Random, shards: int) -> list[int]:
+    """Return the numbers of shards after each split of a run."""
+    first = shards * rng.choice((2, 3) if shards < 3 else (2,))
+    return [first, 2 * first] if first <= 4 and rng.random() < 0.4 else [first]
+
+
 class Background(Protocol):
     """A workload that checks its own results while it runs."""
 
@@ -247,6 +256,7 @@ class Simulation:
         without: Collection[str] = (),
         migration: str = "",
         legacy: Legacy | None = None,
+        has_splits: bool = False,
     ) -> None:
         """Build the cluster and workloads.
 
@@ -280,6 +290,8 @@ class Simulation:
             clocks_keep_bound=bool(mix.holders),
             is_successor=legacy is not None,
         )
+        targets = _split_targets(loop.random("split targets"), shards) if has_splits else []
+        self.world.final_shards = max(targets, default=shards)
         self._is_light = mix.is_light
         self._has_small_disks = mix.small_disks
         self.world.think_time_factor = mix.think_time_factor
@@ -336,6 +348,7 @@ class Simulation:
         self._successor = legacy and Successor(
             self.world, legacy, migration == "import", self.holders, self.queues
         )
+        self.splits = Splits(self.world, self.faults, targets)
         self.upgrades = UpgradeWorkload(self.world, self.faults.operators)
         self.fault_time = rng.uniform(5.0, mix.fault_time_s_max) + 10.0 * (scenario == "expiry")
         if scenario in (*MIGRATIONS, "keyspace-restore"):
@@ -374,6 +387,7 @@ class Simulation:
         if self.scenario == "upgrade":
             self.upgrades.start()
         faults = self.loop.create_task(self.faults.run(), name="faults")
+        self.splits.start()
         await world.sleep_until_violation(self.fault_time)
         self.faults.running = False
         await faults
@@ -400,6 +414,7 @@ class Simulation:
         if self.scenario == "upgrade":
             await self.upgrades.finish(self.progress_bound)
         await self._demand_progress("with all healed", [])
+        await self._finish_splits()
         if self.scenario == "addresses":
             await self._demand_progress_without_calls_to_a_leader()
         await self._stop_clients()
@@ -425,6 +440,11 @@ class Simulation:
                 )
             )
             self._report(await self.sequences.check(self.progress_bound))
+
+    async def _finish_splits(self) -> None:
+        if self.world.final_shards > self.world.config.cluster.shards:
+            await self.splits.finish(self.progress_bound)
+            await self._demand_progress("after the splits", [])
 
     def _start_clients(self) -> None:
         self.workload.start()
@@ -618,7 +638,7 @@ class Simulation:
                         f"{kind_of(operation)} took effect: {operation.note}",
                     )
                 )
-        for shard in range(world.config.cluster.shards):
+        for shard in range(world.final_shards):
             applied = [
                 w for _, writes in sorted(world.checker.applied.get(shard, {}).items()) for w in writes
             ]
@@ -685,7 +705,7 @@ def simulate(
     started = time.perf_counter()
     started_cpu_s = time.process_time()
     migration = migration_of(scenario, seed)
-    simulation = partial(Simulation, migration=migration)
+    simulation = partial(Simulation, migration=migration, has_splits=SPLIT in str(seed))
     special: dict[str, Callable[..., Any]] = {
         "bootstrap": BootstrapScenario,
         "space": FullStoreScenario,

@@ -8,6 +8,7 @@ the guarantee. It changes no state and draws no random numbers.
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -40,8 +41,8 @@ class Staleness:
         self._world = world
         self.first_index: Index = 0
         """The index after which the logs begin. It is above 0 after a restore."""
-        self._times: dict[Shard, list[Seconds]] = {}
-        """The time at which each index was first applied, beginning with that of `first_index + 1`."""
+        self._applied: dict[Shard, list[tuple[Seconds, Index]]] = {}
+        """For each final shard, the time at which each index with its keys was first applied."""
         self._versions: dict[bytes, list[_KeyVersion]] = {}
         """The versions of each key, in log order."""
 
@@ -65,7 +66,7 @@ class Staleness:
 
         def write_and_note(key: bytes, value: bytes | None, old: Any, **fields: Any) -> None:
             write(key, value, old, **fields)
-            if machine.applied >= self.first_index + len(self._times.get(replica.shard, ())):
+            if machine.applied >= self._latest(shard_of(key, self._world.final_shards)):
                 self.on_write(key, machine.applied + 1, fields["revision"], deleted=value is None)
 
         machine._writer.write = write_and_note  # type: ignore[method-assign]
@@ -76,15 +77,19 @@ class Staleness:
 
     def on_applied(self, shard: Shard, index: Index) -> None:
         """Record that a replica has applied the log up to `index`."""
-        times = self._times.setdefault(shard, [])
-        times.extend([self._world.loop.now] * (index - self.first_index - len(times)))
+        for final in self._world.final_shards_in(shard, self._world.shards_at(index)):
+            if index > self._latest(final):
+                self._applied.setdefault(final, []).append((self._world.loop.now, index))
+
+    def _latest(self, final: Shard) -> Index:
+        return self._applied[final][-1][1] if final in self._applied else self.first_index
 
     def check(self, request: kv_pb2.GetRequest, response: kv_pb2.GetResponse, asked_at: Seconds) -> None:
         """Check the response to a bounded read that a client sent at `asked_at`."""
-        shard = shard_of(request.key, self._world.config.cluster.shards)
+        shard = shard_of(request.key, self._world.final_shards)
         since = asked_at - request.max_staleness_ms / 1000 / (1 - MONOTONIC_DRIFT_MAX)
-        applied = bisect_right(self._times.get(shard, []), since)
-        required = self.first_index + applied if applied else 0
+        applied = bisect_right(self._applied.get(shard, []), (since, math.inf))
+        required = self._applied[shard][applied - 1][1] if applied else 0
         self._world.counts["bounded reads"] += 1
         what = f"{request.key!r}, requested at {asked_at:.6f} s, at most {request.max_staleness_ms} ms old"
         what += f", by {response.served.node}"

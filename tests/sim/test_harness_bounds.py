@@ -46,7 +46,9 @@ class FakeWorld:
         self.links: dict[tuple[str, str], Any] = {}
         self.network = SimpleNamespace(quality=LinkQuality(), _link=self._link)
         transactions = SimpleNamespace(push_after_ms=1000)
-        self.config = SimpleNamespace(cluster=SimpleNamespace(shards=1), transactions=transactions)
+        self.config = SimpleNamespace(transactions=transactions)
+        self.shards = 1
+        self.final_shards = 1
         self.prepared: dict[Txn, Any] = {}
         self.nodes = {name: self._node(name) for name in ("n1", "n2", "n3")}
 
@@ -84,6 +86,14 @@ class FakeWorld:
             store_worker=worker,
             disk=SimpleNamespace(capacity_bytes=2**40),
         )
+
+    def shards_at(self, index: int) -> int:
+        """Return the number of shards, which never changes."""
+        return self.shards
+
+    def final_shards_in(self, shard: int, shards: int) -> list[int]:
+        """Return the shard itself, because it is never split."""
+        return [shard]
 
     def violate(self, rule: str, message: str) -> None:
         """Record the violated rule."""
@@ -142,7 +152,7 @@ def test_every_node_queue_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     ):
         monkeypatch.setattr(limits, name, 0)
     node: Any = SimpleNamespace(
-        config=SimpleNamespace(cluster=SimpleNamespace(shards=1)),
+        core=SimpleNamespace(shard_map=SimpleNamespace(shards=1)),
         serving=SimpleNamespace(
             router=SimpleNamespace(forwards_in_flight=1, leader_waits=1),
             two_phase=SimpleNamespace(
@@ -197,7 +207,7 @@ def test_stuck_lock_is_detected_only_while_shards_are_healthy(fault: str) -> Non
 def test_lock_age_counts_from_when_the_leaders_reconnected() -> None:
     """Both shards can be healthy while their leaders cannot reach each other to resolve the transaction."""
     world = FakeWorld()
-    world.config.cluster.shards = 2
+    world.shards = 2
     for sim in world.nodes.values():
         first = sim.node.replicas[0]
         leads = Role.LEADER if sim.name == "n2" else Role.FOLLOWER

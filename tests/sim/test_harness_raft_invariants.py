@@ -32,6 +32,7 @@ class FakeWorld:
     def __init__(self) -> None:
         self.rules: list[str] = []
         self.checker: Any = None
+        self.earlier: list[tuple[int, int]] = []
         self.nodes: dict[str, Any] = {name: self._node(name) for name in ("n1", "n2", "n3")}
 
     @staticmethod

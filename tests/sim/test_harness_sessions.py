@@ -21,6 +21,7 @@ def _world(stamps: dict[str, Timestamps], clamped_tokens: tuple[str, ...] = ()) 
     checker: Any = SimpleNamespace(
         stamps=stamps,
         coalesced=set(),
+        quarantined=set(),
         applied={0: {1: applied}},
         _clamped_tokens=dict.fromkeys(clamped_tokens),
     )
@@ -99,6 +100,13 @@ def test_unacknowledged_write_may_win_only_with_a_later_timestamp(clock: int, is
 def test_earlier_write_that_overwrites_a_later_one_is_detected() -> None:
     world = _world({FIRST: Timestamps(10, 10), SECOND: Timestamps(11, 11)})
     assert check_read_your_writes(world, _workload(_read(tentative=False, revision=8)))
+
+
+def test_missed_write_that_was_quarantined_is_counted() -> None:
+    world = _world({FIRST: Timestamps(10, 10), SECOND: Timestamps(11, 11)})
+    world.checker.quarantined.add(SECOND)
+    assert not check_read_your_writes(world, _workload(_read(tentative=False, revision=8)))
+    assert world.counts["a session's write was quarantined"] == 1
 
 
 def test_session_write_older_than_its_read_is_detected() -> None:

@@ -94,9 +94,13 @@ PURPOSES: dict[tuple[str, str], tuple[str, ...]] = {
     ("stranded-writes", "1"): ("superseded", "changes of replicas"),
     ("resumes", "1"): ("watches interrupted in a snapshot or after a tentative event",),
     ("addresses", "8"): ("inbound calls blocked", "addresses change"),
+    ("crashes", "split-1"): ("splits",),
+    ("transactions", "split-1"): ("splits", "transactions ok"),
+    ("everything", "split-1"): ("splits", "eventual applied", "keys expired"),
+    ("keyspaces", "split-1"): ("splits", "etcd watch responses"),
 }
 """A seed for each scenario, and the events and faults that it should produce, since a workload that always
-fails checks nothing. `everything` has two seeds, because a run has either a restore or an import.
+fails checks nothing. `everything` has two seeds without a split, because a run has a restore or an import.
 """
 SDK_SEEDS = ("297", "421", "4", "5", "10", "12", "17")
 """Seeds of the `transactions` scenario whose clients use the SDK."""

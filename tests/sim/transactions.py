@@ -38,7 +38,7 @@ class TransactionWorkload:
 
     def __init__(self, world: World, workload: Workload, *, always: bool, is_contended: bool = False) -> None:
         rng = world.loop.random("transactions")
-        shards = world.config.cluster.shards
+        shards = world.final_shards
         self.world = world
         self.transactions = Transactions(world.loop.time)
         self.running = True
@@ -176,9 +176,7 @@ class TransactionWorkload:
             for broken in invariant.check(state)
         ]
         violations += check_serializability(self.transactions.all)
-        operations = project(
-            self.transactions.all, lambda key: shard_of(key, self.world.config.cluster.shards)
-        )
+        operations = project(self.transactions.all, lambda key: shard_of(key, self.world.final_shards))
         for shard, by_index in self.world.checker.applied.items():
             applied = [write for writes in by_index.values() for write in writes]
             violations += check_acknowledged_applied((o for o in operations if o.shard == shard), applied)

@@ -119,7 +119,7 @@ class Workload:
 
     def __init__(self, world: World, *, clients: int, pause_s_mean: float) -> None:
         self.world = world
-        self.history = History(world.loop.time, lambda key: shard_of(key, world.config.cluster.shards))
+        self.history = History(world.loop.time, lambda key: shard_of(key, world.final_shards))
         self.log = AccessLog(self.history)
         self.eventual: list[Eventual] = []
         self.session_reads: list[SessionRead] = []

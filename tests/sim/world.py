@@ -97,6 +97,12 @@ class World:
         self.network = Network(loop, loop.random("network"), trace=trace)
         self.crash_points = CrashPoints(lambda sim, point, power: sim.die(point, power))
         self.config = self._random_config(nodes + spares, shards, replication_factor)
+        self.shards = shards
+        """The number of shards of the nodes that have switched last."""
+        self.final_shards = shards
+        """The number after all planned splits. The checkers group keys by it from the start."""
+        self.earlier: list[tuple[int, int]] = []
+        """For each finished split, the number of shards before it and the first log index after it."""
         self.initial_members = list(self.config.cluster.members)[:nodes]
         self.is_bootstrapped = is_bootstrapped
         if leader_lease is not None:
@@ -209,6 +215,14 @@ class World:
             self._sleeper.set_result(None)
         if error is not None and error.__traceback__ is not None:
             self.note("", "".join(traceback.format_exception(error)[-12:]))
+
+    def shards_at(self, index: int) -> int:
+        """Return the number of shards of the layout to which a log index belongs."""
+        return next((shards for shards, first_index in self.earlier if index < first_index), self.shards)
+
+    def final_shards_in(self, shard: int, shards: int) -> range:
+        """Return the final shards whose keys are in `shard` while there are `shards` shards."""
+        return range(shard, self.final_shards, shards)
 
     def live(self) -> list[SimNode]:
         """Return the members that are running on an intact disk."""

@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import random
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import chain, islice
 
 from kvnode.errors import CorruptRow
 from kvnode.storage.disk import DiskFailed, OutOfSpace
-from kvnode.storage.store import StoreUsage
+from kvnode.storage.live_records import NODE_ROWS
+from kvnode.storage.store import Change, StoreUsage
 from kvnode.storage.store_copy import Pace
 from kvnode.types import LOCAL_PREFIX, Extent, Shard, Span, Tree
 from tests.support.page_model import PageModel
@@ -152,6 +154,31 @@ class MemoryStore:
         self._inactive_bytes[shard] = min(self._inactive_bytes[shard], active_bytes)
         self.corrupt_shards.pop(shard, None)
         self._shards_with_lost_rows.discard(shard)
+
+    def restage(self, rows: Mapping[Shard, Iterable[Change]]) -> Counter[tuple[Shard, bytes]]:
+        changed = {shard: _changed(self._values(~shard), changes) for shard, changes in rows.items()}
+        added = Counter[tuple[Shard, bytes]]()
+        written_bytes = 0
+        for shard, values in changed.items():
+            old = self._values(~shard)
+            added.update((shard, key[:1]) for key in values.keys() - old.keys())
+            added.subtract((shard, key[:1]) for key in old.keys() - values.keys())
+            written_bytes += _size_of({key: value for key, value in values.items() if old.get(key) != value})
+        self._install({~shard: _Rows(values) for shard, values in changed.items()}, written_bytes)
+        self._inactive_bytes.update({shard: _size_of(self._values(~shard)) for shard in rows})
+        return added
+
+    def switch_all(self, rows: Mapping[Shard, Iterable[Change]], node_rows: Iterable[Change]) -> None:
+        changed = {NODE_ROWS: _Rows(_changed(self._values(NODE_ROWS), node_rows))}
+        for shard, changes in rows.items():
+            old = self._values(shard)
+            local = {key: value for key, value in old.items() if key.startswith(LOCAL_PREFIX)}
+            changed[shard] = _Rows(_changed(self._values(~shard), changes) | local)
+            changed[~shard] = _Rows({key: value for key, value in old.items() if key not in local})
+        self._install(changed, 0)
+        for shard in rows:
+            self._inactive_bytes[shard] = _size_of(self._values(~shard))
+            self.corrupt_shards.pop(shard, None)
 
     def sweep(self, shard: Shard, size_bytes: int, pace: Pace) -> bool:
         left = dict(self._values(~shard))
@@ -304,3 +331,7 @@ def _scan(
     found = range(bisect_left(keys, start), len(keys) if end is None else bisect_left(keys, end))
     for index in reversed(found) if reverse else found:
         yield keys[index], values[keys[index]]
+
+
+def _changed(values: dict[bytes, bytes], changes: Iterable[Change]) -> dict[bytes, bytes]:
+    return {key: value for key, value in {**values, **dict(changes)}.items() if value is not None}

@@ -26,6 +26,8 @@ PAGES = [GUIDE / name for name in re.findall(r"^\| \[.*?\]\((.*?)\)", INDEX.read
 ALERTS = ROOT / "monitoring" / "prometheus" / "alerts.yml"
 WORKSTATION = "workstation"
 HOSTS = ("kv1", "kv2", "kv3", "kv4")
+ADDED_HOSTS = tuple(f"kv{number}" for number in range(5, 11))
+"""The hosts by which the cluster grows. Their commands all come from the workstation."""
 BLOCKS = [(page, block) for page in PAGES for block in blocks(page.read_text())]
 OWN_PROGRAMS = ("kvctl", "kvnode")
 RETRY_TIMEOUT_S = 60.0
@@ -47,7 +49,7 @@ def section_of(page: Path, block: Block) -> str:
 
 
 class Walkthrough:
-    """Runs each block of the pages once, in order, on empty hosts at 10.0.0.1 to 10.0.0.4."""
+    """Runs each block of the pages once, in order, on empty hosts at 10.0.0.1 to 10.0.0.10."""
 
     def __init__(self, places: dict[str, Host | Workstation]) -> None:
         self._places = places
@@ -77,8 +79,9 @@ def walkthrough(installed: Path, tmp_path_factory: pytest.TempPathFactory) -> It
         # A machine exits with the thread that started it, so the pool must outlive the machines.
         boots = stack.enter_context(ThreadPoolExecutor())
         network = stack.enter_context(Network())
-        roots = [tmp_path_factory.mktemp(name) for name in HOSTS]
-        found = boots.map(lambda root, name: Machine(None, root, name), roots, HOSTS)
+        names = (*HOSTS, *ADDED_HOSTS)
+        roots = [tmp_path_factory.mktemp(name) for name in names]
+        found = boots.map(lambda root, name: Machine(None, root, name), roots, names)
         machines = {machine.name: stack.enter_context(machine) for machine in found}
         for number, machine in enumerate(machines.values(), 1):
             network.attach(machine, number)

@@ -281,7 +281,13 @@ REMAINING = (
         smoke=f"{WHEEL_PYTEST} -m smoke tests/console",
         own_files=("tests/console/*", "client/kvctl/console/*", "client/kvctl/activity/*", "constraints.txt"),
     ),
-    _deployment("power", "kvnode/storage/*", "client/kvcommon/portable.py", "constraints.txt:lmdb"),
+    _deployment(
+        "power",
+        "kvnode/storage/*",
+        "kvnode/resharding/*",
+        "client/kvcommon/portable.py",
+        "constraints.txt:lmdb",
+    ),
     _deployment(
         "systemd",
         "systemd/*",

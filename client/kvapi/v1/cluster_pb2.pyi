@@ -17,6 +17,7 @@ class LeadershipCause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     LEADERSHIP_CAUSE_NODE_FAILED: _ClassVar[LeadershipCause]
     LEADERSHIP_CAUSE_TIMEOUT: _ClassVar[LeadershipCause]
     LEADERSHIP_CAUSE_TRANSFER: _ClassVar[LeadershipCause]
+    LEADERSHIP_CAUSE_SPLIT: _ClassVar[LeadershipCause]
 
 class MemberPlan(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -28,6 +29,7 @@ LEADERSHIP_CAUSE_START: LeadershipCause
 LEADERSHIP_CAUSE_NODE_FAILED: LeadershipCause
 LEADERSHIP_CAUSE_TIMEOUT: LeadershipCause
 LEADERSHIP_CAUSE_TRANSFER: LeadershipCause
+LEADERSHIP_CAUSE_SPLIT: LeadershipCause
 MEMBER_PLAN_UNSPECIFIED: MemberPlan
 MEMBER_PLAN_DRAIN: MemberPlan
 MEMBER_PLAN_REMOVE: MemberPlan
@@ -69,7 +71,7 @@ class ShardPlacement(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., leader: _Optional[str] = ..., term: _Optional[int] = ..., replicas: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class TopologyResponse(_message.Message):
-    __slots__ = ("epoch", "cluster_id", "members", "shards", "key_hash", "hlc", "warnings")
+    __slots__ = ("epoch", "cluster_id", "members", "shards", "key_hash", "hlc", "warnings", "copies", "hosts", "split_target", "earlier_shards")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
@@ -77,6 +79,10 @@ class TopologyResponse(_message.Message):
     KEY_HASH_FIELD_NUMBER: _ClassVar[int]
     HLC_FIELD_NUMBER: _ClassVar[int]
     WARNINGS_FIELD_NUMBER: _ClassVar[int]
+    COPIES_FIELD_NUMBER: _ClassVar[int]
+    HOSTS_FIELD_NUMBER: _ClassVar[int]
+    SPLIT_TARGET_FIELD_NUMBER: _ClassVar[int]
+    EARLIER_SHARDS_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     cluster_id: str
     members: _containers.RepeatedCompositeFieldContainer[Member]
@@ -84,7 +90,11 @@ class TopologyResponse(_message.Message):
     key_hash: str
     hlc: int
     warnings: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, epoch: _Optional[int] = ..., cluster_id: _Optional[str] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardPlacement, _Mapping]]] = ..., key_hash: _Optional[str] = ..., hlc: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
+    copies: int
+    hosts: int
+    split_target: int
+    earlier_shards: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, epoch: _Optional[int] = ..., cluster_id: _Optional[str] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardPlacement, _Mapping]]] = ..., key_hash: _Optional[str] = ..., hlc: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ..., copies: _Optional[int] = ..., hosts: _Optional[int] = ..., split_target: _Optional[int] = ..., earlier_shards: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Member(_message.Message):
     __slots__ = ("name", "address", "state", "incarnation", "uid", "phi", "last_heard_ms", "advertised_address", "degraded", "recently_degraded", "cordoned")
@@ -576,7 +586,7 @@ class FinishUpgrade(_message.Message):
     def __init__(self) -> None: ...
 
 class ChangeMembersRequest(_message.Message):
-    __slots__ = ("add", "replace", "drain", "remove", "copies", "finish_upgrade", "cordon", "leader_zone")
+    __slots__ = ("add", "replace", "drain", "remove", "copies", "finish_upgrade", "cordon", "leader_zone", "shards", "cancel_split")
     ADD_FIELD_NUMBER: _ClassVar[int]
     REPLACE_FIELD_NUMBER: _ClassVar[int]
     DRAIN_FIELD_NUMBER: _ClassVar[int]
@@ -585,6 +595,8 @@ class ChangeMembersRequest(_message.Message):
     FINISH_UPGRADE_FIELD_NUMBER: _ClassVar[int]
     CORDON_FIELD_NUMBER: _ClassVar[int]
     LEADER_ZONE_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    CANCEL_SPLIT_FIELD_NUMBER: _ClassVar[int]
     add: AddNode
     replace: ReplaceNode
     drain: DrainNode
@@ -593,7 +605,9 @@ class ChangeMembersRequest(_message.Message):
     finish_upgrade: FinishUpgrade
     cordon: CordonNode
     leader_zone: str
-    def __init__(self, add: _Optional[_Union[AddNode, _Mapping]] = ..., replace: _Optional[_Union[ReplaceNode, _Mapping]] = ..., drain: _Optional[_Union[DrainNode, _Mapping]] = ..., remove: _Optional[_Union[RemoveNode, _Mapping]] = ..., copies: _Optional[int] = ..., finish_upgrade: _Optional[_Union[FinishUpgrade, _Mapping]] = ..., cordon: _Optional[_Union[CordonNode, _Mapping]] = ..., leader_zone: _Optional[str] = ...) -> None: ...
+    shards: int
+    cancel_split: bool
+    def __init__(self, add: _Optional[_Union[AddNode, _Mapping]] = ..., replace: _Optional[_Union[ReplaceNode, _Mapping]] = ..., drain: _Optional[_Union[DrainNode, _Mapping]] = ..., remove: _Optional[_Union[RemoveNode, _Mapping]] = ..., copies: _Optional[int] = ..., finish_upgrade: _Optional[_Union[FinishUpgrade, _Mapping]] = ..., cordon: _Optional[_Union[CordonNode, _Mapping]] = ..., leader_zone: _Optional[str] = ..., shards: _Optional[int] = ..., cancel_split: bool = ...) -> None: ...
 
 class ChangeMembersResponse(_message.Message):
     __slots__ = ("epoch", "decided", "warnings")
@@ -630,7 +644,7 @@ class NodeShards(_message.Message):
     def __init__(self, member: _Optional[_Union[Member, _Mapping]] = ..., zone: _Optional[str] = ..., plan: _Optional[_Union[MemberPlan, str]] = ..., shards: _Optional[_Iterable[int]] = ..., leads: _Optional[_Iterable[int]] = ..., arriving: _Optional[_Iterable[int]] = ..., leaving: _Optional[_Iterable[int]] = ..., waits_for: _Optional[str] = ...) -> None: ...
 
 class NodesResponse(_message.Message):
-    __slots__ = ("epoch", "nodes", "copies", "moving", "waits_for", "level", "level_max", "leader_zone", "warnings")
+    __slots__ = ("epoch", "nodes", "copies", "moving", "waits_for", "level", "level_max", "leader_zone", "warnings", "split_target")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     NODES_FIELD_NUMBER: _ClassVar[int]
     COPIES_FIELD_NUMBER: _ClassVar[int]
@@ -640,6 +654,7 @@ class NodesResponse(_message.Message):
     LEVEL_MAX_FIELD_NUMBER: _ClassVar[int]
     LEADER_ZONE_FIELD_NUMBER: _ClassVar[int]
     WARNINGS_FIELD_NUMBER: _ClassVar[int]
+    SPLIT_TARGET_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     nodes: _containers.RepeatedCompositeFieldContainer[NodeShards]
     copies: int
@@ -649,7 +664,46 @@ class NodesResponse(_message.Message):
     level_max: int
     leader_zone: str
     warnings: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, epoch: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[NodeShards, _Mapping]]] = ..., copies: _Optional[int] = ..., moving: _Optional[int] = ..., waits_for: _Optional[str] = ..., level: _Optional[int] = ..., level_max: _Optional[int] = ..., leader_zone: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
+    split_target: int
+    def __init__(self, epoch: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[NodeShards, _Mapping]]] = ..., copies: _Optional[int] = ..., moving: _Optional[int] = ..., waits_for: _Optional[str] = ..., level: _Optional[int] = ..., level_max: _Optional[int] = ..., leader_zone: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ..., split_target: _Optional[int] = ...) -> None: ...
+
+class SplitStatusRequest(_message.Message):
+    __slots__ = ("shards",)
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    shards: int
+    def __init__(self, shards: _Optional[int] = ...) -> None: ...
+
+class SplitProgress(_message.Message):
+    __slots__ = ("node", "keys", "copied_keys", "needed_bytes", "free_bytes", "waits_for", "error")
+    NODE_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    COPIED_KEYS_FIELD_NUMBER: _ClassVar[int]
+    NEEDED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    FREE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    node: str
+    keys: int
+    copied_keys: int
+    needed_bytes: int
+    free_bytes: int
+    waits_for: str
+    error: str
+    def __init__(self, node: _Optional[str] = ..., keys: _Optional[int] = ..., copied_keys: _Optional[int] = ..., needed_bytes: _Optional[int] = ..., free_bytes: _Optional[int] = ..., waits_for: _Optional[str] = ..., error: _Optional[str] = ...) -> None: ...
+
+class SplitStatusResponse(_message.Message):
+    __slots__ = ("shards", "target", "nodes", "error", "epoch")
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    TARGET_FIELD_NUMBER: _ClassVar[int]
+    NODES_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    shards: int
+    target: int
+    nodes: _containers.RepeatedCompositeFieldContainer[SplitProgress]
+    error: str
+    epoch: int
+    def __init__(self, shards: _Optional[int] = ..., target: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[SplitProgress, _Mapping]]] = ..., error: _Optional[str] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class QuarantinedRequest(_message.Message):
     __slots__ = ("shard", "after", "limit")

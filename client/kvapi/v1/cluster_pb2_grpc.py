@@ -96,6 +96,11 @@ class ClusterStub(object):
                 request_serializer=kvapi_dot_v1_dot_cluster__pb2.NodesRequest.SerializeToString,
                 response_deserializer=kvapi_dot_v1_dot_cluster__pb2.NodesResponse.FromString,
                 )
+        self.SplitStatus = channel.unary_unary(
+                '/kvapi.v1.Cluster/SplitStatus',
+                request_serializer=kvapi_dot_v1_dot_cluster__pb2.SplitStatusRequest.SerializeToString,
+                response_deserializer=kvapi_dot_v1_dot_cluster__pb2.SplitStatusResponse.FromString,
+                )
         self.Compact = channel.unary_unary(
                 '/kvapi.v1.Cluster/Compact',
                 request_serializer=kvapi_dot_v1_dot_cluster__pb2.CompactRequest.SerializeToString,
@@ -239,6 +244,13 @@ class ClusterServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SplitStatus(self, request, context):
+        """Reports the progress of a split of the shards, or what a split would need. `ChangeMembers` starts one.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Compact(self, request, context):
         """Starts to rewrite this node's store without its free pages, unless that is in progress. `Status` reports
         the progress.
@@ -354,6 +366,11 @@ def add_ClusterServicer_to_server(servicer, server):
                     servicer.Nodes,
                     request_deserializer=kvapi_dot_v1_dot_cluster__pb2.NodesRequest.FromString,
                     response_serializer=kvapi_dot_v1_dot_cluster__pb2.NodesResponse.SerializeToString,
+            ),
+            'SplitStatus': grpc.unary_unary_rpc_method_handler(
+                    servicer.SplitStatus,
+                    request_deserializer=kvapi_dot_v1_dot_cluster__pb2.SplitStatusRequest.FromString,
+                    response_serializer=kvapi_dot_v1_dot_cluster__pb2.SplitStatusResponse.SerializeToString,
             ),
             'Compact': grpc.unary_unary_rpc_method_handler(
                     servicer.Compact,
@@ -655,6 +672,23 @@ class Cluster(object):
         return grpc.experimental.unary_unary(request, target, '/kvapi.v1.Cluster/Nodes',
             kvapi_dot_v1_dot_cluster__pb2.NodesRequest.SerializeToString,
             kvapi_dot_v1_dot_cluster__pb2.NodesResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def SplitStatus(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/kvapi.v1.Cluster/SplitStatus',
+            kvapi_dot_v1_dot_cluster__pb2.SplitStatusRequest.SerializeToString,
+            kvapi_dot_v1_dot_cluster__pb2.SplitStatusResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -76,6 +76,8 @@ class ClusterStub:
     """Lists the nodes with their shards and the replica moves in progress. Only the leader of shard 0 has
     complete information.
     """
+    SplitStatus: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.SplitStatusRequest, _cluster_pb2.SplitStatusResponse]
+    """Reports the progress of a split of the shards, or what a split would need. `ChangeMembers` starts one."""
     Compact: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.CompactRequest, _cluster_pb2.CompactResponse]
     """Starts to rewrite this node's store without its free pages, unless that is in progress. `Status` reports
     the progress.
@@ -139,6 +141,8 @@ class ClusterAsyncStub(ClusterStub):
     """Lists the nodes with their shards and the replica moves in progress. Only the leader of shard 0 has
     complete information.
     """
+    SplitStatus: _aio.UnaryUnaryMultiCallable[_cluster_pb2.SplitStatusRequest, _cluster_pb2.SplitStatusResponse]  # type: ignore[assignment]
+    """Reports the progress of a split of the shards, or what a split would need. `ChangeMembers` starts one."""
     Compact: _aio.UnaryUnaryMultiCallable[_cluster_pb2.CompactRequest, _cluster_pb2.CompactResponse]  # type: ignore[assignment]
     """Starts to rewrite this node's store without its free pages, unless that is in progress. `Status` reports
     the progress.
@@ -295,6 +299,14 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         """Lists the nodes with their shards and the replica moves in progress. Only the leader of shard 0 has
         complete information.
         """
+
+    @_abc_1.abstractmethod
+    def SplitStatus(
+        self,
+        request: _cluster_pb2.SplitStatusRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.SplitStatusResponse, _abc.Awaitable[_cluster_pb2.SplitStatusResponse]]:
+        """Reports the progress of a split of the shards, or what a split would need. `ChangeMembers` starts one."""
 
     @_abc_1.abstractmethod
     def Compact(

@@ -119,7 +119,7 @@ WATCH_STATE_SYNCED: WatchState
 WATCH_STATE_ENDED: WatchState
 
 class Served(_message.Message):
-    __slots__ = ("node", "role", "consistency", "shard", "revision", "hlc", "staleness_ms", "session", "epoch", "degraded", "sequenced", "sequence", "incarnation")
+    __slots__ = ("node", "role", "consistency", "shard", "revision", "hlc", "staleness_ms", "session", "epoch", "degraded", "sequenced", "sequence", "incarnation", "shards")
     NODE_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
@@ -133,6 +133,7 @@ class Served(_message.Message):
     SEQUENCED_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
     node: str
     role: Role
     consistency: Consistency
@@ -146,7 +147,8 @@ class Served(_message.Message):
     sequenced: int
     sequence: int
     incarnation: int
-    def __init__(self, node: _Optional[str] = ..., role: _Optional[_Union[Role, str]] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., shard: _Optional[int] = ..., revision: _Optional[int] = ..., hlc: _Optional[int] = ..., staleness_ms: _Optional[int] = ..., session: _Optional[bytes] = ..., epoch: _Optional[int] = ..., degraded: bool = ..., sequenced: _Optional[int] = ..., sequence: _Optional[int] = ..., incarnation: _Optional[int] = ...) -> None: ...
+    shards: int
+    def __init__(self, node: _Optional[str] = ..., role: _Optional[_Union[Role, str]] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., shard: _Optional[int] = ..., revision: _Optional[int] = ..., hlc: _Optional[int] = ..., staleness_ms: _Optional[int] = ..., session: _Optional[bytes] = ..., epoch: _Optional[int] = ..., degraded: bool = ..., sequenced: _Optional[int] = ..., sequence: _Optional[int] = ..., incarnation: _Optional[int] = ..., shards: _Optional[int] = ...) -> None: ...
 
 class OriginPosition(_message.Message):
     __slots__ = ("node", "incarnation", "sequence", "keys")
@@ -169,7 +171,7 @@ class AwaitedWrite(_message.Message):
     def __init__(self, key: _Optional[bytes] = ..., write: _Optional[_Union[OriginPosition, _Mapping]] = ...) -> None: ...
 
 class SessionPosition(_message.Message):
-    __slots__ = ("shard", "revision", "origins", "hlc", "history", "ordinal", "synced", "generation", "voted", "voted_ordinal", "awaited")
+    __slots__ = ("shard", "revision", "origins", "hlc", "history", "ordinal", "synced", "generation", "voted", "voted_ordinal", "awaited", "shards")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
     ORIGINS_FIELD_NUMBER: _ClassVar[int]
@@ -181,6 +183,7 @@ class SessionPosition(_message.Message):
     VOTED_FIELD_NUMBER: _ClassVar[int]
     VOTED_ORDINAL_FIELD_NUMBER: _ClassVar[int]
     AWAITED_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
     shard: int
     revision: int
     origins: _containers.RepeatedCompositeFieldContainer[OriginPosition]
@@ -192,7 +195,8 @@ class SessionPosition(_message.Message):
     voted: int
     voted_ordinal: int
     awaited: _containers.RepeatedCompositeFieldContainer[AwaitedWrite]
-    def __init__(self, shard: _Optional[int] = ..., revision: _Optional[int] = ..., origins: _Optional[_Iterable[_Union[OriginPosition, _Mapping]]] = ..., hlc: _Optional[int] = ..., history: _Optional[int] = ..., ordinal: _Optional[int] = ..., synced: _Optional[int] = ..., generation: _Optional[int] = ..., voted: _Optional[int] = ..., voted_ordinal: _Optional[int] = ..., awaited: _Optional[_Iterable[_Union[AwaitedWrite, _Mapping]]] = ...) -> None: ...
+    shards: int
+    def __init__(self, shard: _Optional[int] = ..., revision: _Optional[int] = ..., origins: _Optional[_Iterable[_Union[OriginPosition, _Mapping]]] = ..., hlc: _Optional[int] = ..., history: _Optional[int] = ..., ordinal: _Optional[int] = ..., synced: _Optional[int] = ..., generation: _Optional[int] = ..., voted: _Optional[int] = ..., voted_ordinal: _Optional[int] = ..., awaited: _Optional[_Iterable[_Union[AwaitedWrite, _Mapping]]] = ..., shards: _Optional[int] = ...) -> None: ...
 
 class SessionToken(_message.Message):
     __slots__ = ("positions",)
@@ -836,12 +840,14 @@ class GrantResponse(_message.Message):
     def __init__(self, lease: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., clock_drift_max: _Optional[float] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class RenewRequest(_message.Message):
-    __slots__ = ("leases", "keys")
+    __slots__ = ("leases", "keys", "shard")
     LEASES_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
+    SHARD_FIELD_NUMBER: _ClassVar[int]
     leases: _containers.RepeatedScalarFieldContainer[int]
     keys: _containers.RepeatedCompositeFieldContainer[LeasedKey]
-    def __init__(self, leases: _Optional[_Iterable[int]] = ..., keys: _Optional[_Iterable[_Union[LeasedKey, _Mapping]]] = ...) -> None: ...
+    shard: int
+    def __init__(self, leases: _Optional[_Iterable[int]] = ..., keys: _Optional[_Iterable[_Union[LeasedKey, _Mapping]]] = ..., shard: _Optional[int] = ...) -> None: ...
 
 class LeasedKey(_message.Message):
     __slots__ = ("lease", "key", "revision")
@@ -854,32 +860,45 @@ class LeasedKey(_message.Message):
     def __init__(self, lease: _Optional[int] = ..., key: _Optional[bytes] = ..., revision: _Optional[int] = ...) -> None: ...
 
 class RenewResponse(_message.Message):
-    __slots__ = ("ended", "denied", "key_changed", "served")
+    __slots__ = ("ended", "denied", "key_changed", "served", "shared")
+    class SharedEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
     ENDED_FIELD_NUMBER: _ClassVar[int]
     DENIED_FIELD_NUMBER: _ClassVar[int]
     KEY_CHANGED_FIELD_NUMBER: _ClassVar[int]
     SERVED_FIELD_NUMBER: _ClassVar[int]
+    SHARED_FIELD_NUMBER: _ClassVar[int]
     ended: _containers.RepeatedScalarFieldContainer[int]
     denied: _containers.RepeatedScalarFieldContainer[int]
     key_changed: _containers.RepeatedScalarFieldContainer[int]
     served: Served
-    def __init__(self, ended: _Optional[_Iterable[int]] = ..., denied: _Optional[_Iterable[int]] = ..., key_changed: _Optional[_Iterable[int]] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
+    shared: _containers.ScalarMap[int, int]
+    def __init__(self, ended: _Optional[_Iterable[int]] = ..., denied: _Optional[_Iterable[int]] = ..., key_changed: _Optional[_Iterable[int]] = ..., served: _Optional[_Union[Served, _Mapping]] = ..., shared: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class RevokeRequest(_message.Message):
-    __slots__ = ("lease", "allowed_prefixes")
+    __slots__ = ("lease", "allowed_prefixes", "shard")
     LEASE_FIELD_NUMBER: _ClassVar[int]
     ALLOWED_PREFIXES_FIELD_NUMBER: _ClassVar[int]
+    SHARD_FIELD_NUMBER: _ClassVar[int]
     lease: int
     allowed_prefixes: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, lease: _Optional[int] = ..., allowed_prefixes: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    shard: int
+    def __init__(self, lease: _Optional[int] = ..., allowed_prefixes: _Optional[_Iterable[bytes]] = ..., shard: _Optional[int] = ...) -> None: ...
 
 class RevokeResponse(_message.Message):
-    __slots__ = ("found", "served")
+    __slots__ = ("found", "served", "shared")
     FOUND_FIELD_NUMBER: _ClassVar[int]
     SERVED_FIELD_NUMBER: _ClassVar[int]
+    SHARED_FIELD_NUMBER: _ClassVar[int]
     found: bool
     served: Served
-    def __init__(self, found: bool = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
+    shared: int
+    def __init__(self, found: bool = ..., served: _Optional[_Union[Served, _Mapping]] = ..., shared: _Optional[int] = ...) -> None: ...
 
 class LeasesRequest(_message.Message):
     __slots__ = ("after", "shard")

@@ -25,6 +25,11 @@ class MembersStub(object):
                 request_serializer=kvapi_dot_v1_dot_members__pb2.ChangeRequest.SerializeToString,
                 response_deserializer=kvapi_dot_v1_dot_members__pb2.ChangeResponse.FromString,
                 )
+        self.Split = channel.unary_unary(
+                '/kvapi.v1.Members/Split',
+                request_serializer=kvapi_dot_v1_dot_members__pb2.SplitStepRequest.SerializeToString,
+                response_deserializer=kvapi_dot_v1_dot_members__pb2.SplitStepResponse.FromString,
+                )
 
 
 class MembersServicer(object):
@@ -46,6 +51,13 @@ class MembersServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Split(self, request, context):
+        """Asks a member for its part in a split of the shards, or lets it take a step of the handover.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_MembersServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -58,6 +70,11 @@ def add_MembersServicer_to_server(servicer, server):
                     servicer.Change,
                     request_deserializer=kvapi_dot_v1_dot_members__pb2.ChangeRequest.FromString,
                     response_serializer=kvapi_dot_v1_dot_members__pb2.ChangeResponse.SerializeToString,
+            ),
+            'Split': grpc.unary_unary_rpc_method_handler(
+                    servicer.Split,
+                    request_deserializer=kvapi_dot_v1_dot_members__pb2.SplitStepRequest.FromString,
+                    response_serializer=kvapi_dot_v1_dot_members__pb2.SplitStepResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -101,5 +118,22 @@ class Members(object):
         return grpc.experimental.unary_unary(request, target, '/kvapi.v1.Members/Change',
             kvapi_dot_v1_dot_members__pb2.ChangeRequest.SerializeToString,
             kvapi_dot_v1_dot_members__pb2.ChangeResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def Split(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/kvapi.v1.Members/Split',
+            kvapi_dot_v1_dot_members__pb2.SplitStepRequest.SerializeToString,
+            kvapi_dot_v1_dot_members__pb2.SplitStepResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

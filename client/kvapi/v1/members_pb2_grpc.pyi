@@ -41,6 +41,8 @@ class MembersStub:
     """
     Change: _grpc.UnaryUnaryMultiCallable[_members_pb2.ChangeRequest, _members_pb2.ChangeResponse]
     """Asks the leader of shard 0 to change the cluster map."""
+    Split: _grpc.UnaryUnaryMultiCallable[_members_pb2.SplitStepRequest, _members_pb2.SplitStepResponse]
+    """Asks a member for its part in a split of the shards, or lets it take a step of the handover."""
 
 @_typing.type_check_only
 class MembersAsyncStub(MembersStub):
@@ -53,6 +55,8 @@ class MembersAsyncStub(MembersStub):
     """
     Change: _aio.UnaryUnaryMultiCallable[_members_pb2.ChangeRequest, _members_pb2.ChangeResponse]  # type: ignore[assignment]
     """Asks the leader of shard 0 to change the cluster map."""
+    Split: _aio.UnaryUnaryMultiCallable[_members_pb2.SplitStepRequest, _members_pb2.SplitStepResponse]  # type: ignore[assignment]
+    """Asks a member for its part in a split of the shards, or lets it take a step of the handover."""
 
 class MembersServicer(metaclass=_abc_1.ABCMeta):
     """Distributes and changes the cluster map."""
@@ -74,5 +78,13 @@ class MembersServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_members_pb2.ChangeResponse, _abc.Awaitable[_members_pb2.ChangeResponse]]:
         """Asks the leader of shard 0 to change the cluster map."""
+
+    @_abc_1.abstractmethod
+    def Split(
+        self,
+        request: _members_pb2.SplitStepRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_members_pb2.SplitStepResponse, _abc.Awaitable[_members_pb2.SplitStepResponse]]:
+        """Asks a member for its part in a split of the shards, or lets it take a step of the handover."""
 
 def add_MembersServicer_to_server(servicer: MembersServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -14,7 +14,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16kvapi/v1/message.proto\x12\x08kvapi.v1\"5\n\x0cTraceContext\x12\x13\n\x0btraceparent\x18\x01 \x01(\tJ\x04\x08\x02\x10\x03R\ntracestate\"\xaa\x02\n\x07Message\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x11\n\tfrom_node\x18\x02 \x01(\t\x12\x0f\n\x07to_node\x18\x03 \x01(\t\x12#\n\x04type\x18\x04 \x01(\x0e\x32\x15.kvapi.v1.MessageType\x12\x0f\n\x07sent_at\x18\x05 \x01(\x06\x12%\n\x05trace\x18\x06 \x01(\x0b\x32\x16.kvapi.v1.TraceContext\x12\x12\n\ncluster_id\x18\x07 \x01(\t\x12\x18\n\x10protocol_version\x18\x08 \x01(\r\x12\x14\n\x0crules_digest\x18\x0c \x01(\r\x12\x18\n\x10\x66rom_incarnation\x18\t \x01(\x04\x12\x10\n\x08\x66rom_uid\x18\n \x01(\t\x12\x0f\n\x07history\x18\x0b \x01(\x06\x12\x11\n\tmap_epoch\x18\x1e \x01(\x04*\x93\x01\n\x0bMessageType\x12\x1c\n\x18MESSAGE_TYPE_UNSPECIFIED\x10\x00\x12\x1a\n\x16MESSAGE_TYPE_HEARTBEAT\x10\x01\x12\x15\n\x11MESSAGE_TYPE_DATA\x10\x02\x12\x18\n\x14MESSAGE_TYPE_CONTROL\x10\x03\x12\x19\n\x15MESSAGE_TYPE_ELECTION\x10\x04*\x89\x01\n\tNodeState\x12\x1a\n\x16NODE_STATE_UNSPECIFIED\x10\x00\x12\x15\n\x11NODE_STATE_ACTIVE\x10\x01\x12\x17\n\x13NODE_STATE_INACTIVE\x10\x02\x12\x15\n\x11NODE_STATE_FAILED\x10\x03\x12\x19\n\x15NODE_STATE_RECOVERING\x10\x04\x42,\n\x0fkvnode.kvapi.v1P\x01Z\x17kvnode/kvapi/v1;kvapiv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16kvapi/v1/message.proto\x12\x08kvapi.v1\"5\n\x0cTraceContext\x12\x13\n\x0btraceparent\x18\x01 \x01(\tJ\x04\x08\x02\x10\x03R\ntracestate\"\xba\x02\n\x07Message\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x11\n\tfrom_node\x18\x02 \x01(\t\x12\x0f\n\x07to_node\x18\x03 \x01(\t\x12#\n\x04type\x18\x04 \x01(\x0e\x32\x15.kvapi.v1.MessageType\x12\x0f\n\x07sent_at\x18\x05 \x01(\x06\x12%\n\x05trace\x18\x06 \x01(\x0b\x32\x16.kvapi.v1.TraceContext\x12\x12\n\ncluster_id\x18\x07 \x01(\t\x12\x18\n\x10protocol_version\x18\x08 \x01(\r\x12\x14\n\x0crules_digest\x18\x0c \x01(\r\x12\x18\n\x10\x66rom_incarnation\x18\t \x01(\x04\x12\x10\n\x08\x66rom_uid\x18\n \x01(\t\x12\x0f\n\x07history\x18\x0b \x01(\x06\x12\x11\n\tmap_epoch\x18\x1e \x01(\x04\x12\x0e\n\x06splits\x18\r \x01(\r*\x93\x01\n\x0bMessageType\x12\x1c\n\x18MESSAGE_TYPE_UNSPECIFIED\x10\x00\x12\x1a\n\x16MESSAGE_TYPE_HEARTBEAT\x10\x01\x12\x15\n\x11MESSAGE_TYPE_DATA\x10\x02\x12\x18\n\x14MESSAGE_TYPE_CONTROL\x10\x03\x12\x19\n\x15MESSAGE_TYPE_ELECTION\x10\x04*\x89\x01\n\tNodeState\x12\x1a\n\x16NODE_STATE_UNSPECIFIED\x10\x00\x12\x15\n\x11NODE_STATE_ACTIVE\x10\x01\x12\x17\n\x13NODE_STATE_INACTIVE\x10\x02\x12\x15\n\x11NODE_STATE_FAILED\x10\x03\x12\x19\n\x15NODE_STATE_RECOVERING\x10\x04\x42,\n\x0fkvnode.kvapi.v1P\x01Z\x17kvnode/kvapi/v1;kvapiv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -22,12 +22,12 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvapi.v1.message_pb2', _glo
 if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['DESCRIPTOR']._options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\017kvnode.kvapi.v1P\001Z\027kvnode/kvapi/v1;kvapiv1'
-  _globals['_MESSAGETYPE']._serialized_start=393
-  _globals['_MESSAGETYPE']._serialized_end=540
-  _globals['_NODESTATE']._serialized_start=543
-  _globals['_NODESTATE']._serialized_end=680
+  _globals['_MESSAGETYPE']._serialized_start=409
+  _globals['_MESSAGETYPE']._serialized_end=556
+  _globals['_NODESTATE']._serialized_start=559
+  _globals['_NODESTATE']._serialized_end=696
   _globals['_TRACECONTEXT']._serialized_start=36
   _globals['_TRACECONTEXT']._serialized_end=89
   _globals['_MESSAGE']._serialized_start=92
-  _globals['_MESSAGE']._serialized_end=390
+  _globals['_MESSAGE']._serialized_end=406
 # @@protoc_insertion_point(module_scope)

@@ -38,7 +38,7 @@ class TraceContext(_message.Message):
     def __init__(self, traceparent: _Optional[str] = ...) -> None: ...
 
 class Message(_message.Message):
-    __slots__ = ("id", "from_node", "to_node", "type", "sent_at", "trace", "cluster_id", "protocol_version", "rules_digest", "from_incarnation", "from_uid", "history", "map_epoch")
+    __slots__ = ("id", "from_node", "to_node", "type", "sent_at", "trace", "cluster_id", "protocol_version", "rules_digest", "from_incarnation", "from_uid", "history", "map_epoch", "splits")
     ID_FIELD_NUMBER: _ClassVar[int]
     FROM_NODE_FIELD_NUMBER: _ClassVar[int]
     TO_NODE_FIELD_NUMBER: _ClassVar[int]
@@ -52,6 +52,7 @@ class Message(_message.Message):
     FROM_UID_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     MAP_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    SPLITS_FIELD_NUMBER: _ClassVar[int]
     id: int
     from_node: str
     to_node: str
@@ -65,4 +66,5 @@ class Message(_message.Message):
     from_uid: str
     history: int
     map_epoch: int
-    def __init__(self, id: _Optional[int] = ..., from_node: _Optional[str] = ..., to_node: _Optional[str] = ..., type: _Optional[_Union[MessageType, str]] = ..., sent_at: _Optional[int] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., cluster_id: _Optional[str] = ..., protocol_version: _Optional[int] = ..., rules_digest: _Optional[int] = ..., from_incarnation: _Optional[int] = ..., from_uid: _Optional[str] = ..., history: _Optional[int] = ..., map_epoch: _Optional[int] = ...) -> None: ...
+    splits: int
+    def __init__(self, id: _Optional[int] = ..., from_node: _Optional[str] = ..., to_node: _Optional[str] = ..., type: _Optional[_Union[MessageType, str]] = ..., sent_at: _Optional[int] = ..., trace: _Optional[_Union[TraceContext, _Mapping]] = ..., cluster_id: _Optional[str] = ..., protocol_version: _Optional[int] = ..., rules_digest: _Optional[int] = ..., from_incarnation: _Optional[int] = ..., from_uid: _Optional[str] = ..., history: _Optional[int] = ..., map_epoch: _Optional[int] = ..., splits: _Optional[int] = ...) -> None: ...

@@ -16,7 +16,7 @@ from kvapi.v1 import kv_pb2 as kvapi_dot_v1_dot_kv__pb2
 from kvapi.v1 import message_pb2 as kvapi_dot_v1_dot_message__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14kvapi/v1/relay.proto\x12\x08kvapi.v1\x1a\x11kvapi/v1/kv.proto\x1a\x16kvapi/v1/message.proto\"\xa6\x01\n\tRelayCall\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x0f\n\x07request\x18\x03 \x01(\x0c\x12\x12\n\ntimeout_us\x18\x04 \x01(\x04\x12\x0c\n\x04hops\x18\x05 \x01(\r\x12\x13\n\x0btraceparent\x18\x06 \x01(\t\x12\x12\n\ntracestate\x18\x07 \x01(\t\x12\x13\n\x0bnonblocking\x18\x08 \x01(\x08\x12\x0c\n\x04\x66low\x18\t \x01(\t\"\x93\x01\n\x0cRelayRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\"\n\x05\x63\x61lls\x18\x02 \x03(\x0b\x32\x13.kvapi.v1.RelayCall\x12\x11\n\tcancelled\x18\x03 \x03(\x04\x12\x14\n\x0c\x61\x63\x63\x65ss_epoch\x18\x04 \x01(\x04\x12\x12\n\nsent_bytes\x18\x05 \x01(\x04\"c\n\x0bRelayResult\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x12\n\x08response\x18\x02 \x01(\x0cH\x00\x12)\n\x05\x65rror\x18\x03 \x01(\x0b\x32\x18.kvapi.v1.OperationErrorH\x00\x42\t\n\x07outcome\"I\n\tRelayPart\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\"\x96\x01\n\rRelayResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12&\n\x07results\x18\x02 \x03(\x0b\x32\x15.kvapi.v1.RelayResult\x12\x16\n\x0ereceived_bytes\x18\x03 \x01(\x04\x12!\n\x04part\x18\x04 \x01(\x0b\x32\x13.kvapi.v1.RelayPart2E\n\x05Relay\x12<\n\x05Relay\x12\x16.kvapi.v1.RelayRequest\x1a\x17.kvapi.v1.RelayResponse(\x01\x30\x01\x42,\n\x0fkvnode.kvapi.v1P\x01Z\x17kvnode/kvapi/v1;kvapiv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14kvapi/v1/relay.proto\x12\x08kvapi.v1\x1a\x11kvapi/v1/kv.proto\x1a\x16kvapi/v1/message.proto\"\xb6\x01\n\tRelayCall\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x0f\n\x07request\x18\x03 \x01(\x0c\x12\x12\n\ntimeout_us\x18\x04 \x01(\x04\x12\x0c\n\x04hops\x18\x05 \x01(\r\x12\x13\n\x0btraceparent\x18\x06 \x01(\t\x12\x12\n\ntracestate\x18\x07 \x01(\t\x12\x13\n\x0bnonblocking\x18\x08 \x01(\x08\x12\x0c\n\x04\x66low\x18\t \x01(\t\x12\x0e\n\x06splits\x18\n \x01(\r\"\x93\x01\n\x0cRelayRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\"\n\x05\x63\x61lls\x18\x02 \x03(\x0b\x32\x13.kvapi.v1.RelayCall\x12\x11\n\tcancelled\x18\x03 \x03(\x04\x12\x14\n\x0c\x61\x63\x63\x65ss_epoch\x18\x04 \x01(\x04\x12\x12\n\nsent_bytes\x18\x05 \x01(\x04\"c\n\x0bRelayResult\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x12\n\x08response\x18\x02 \x01(\x0cH\x00\x12)\n\x05\x65rror\x18\x03 \x01(\x0b\x32\x18.kvapi.v1.OperationErrorH\x00\x42\t\n\x07outcome\"I\n\tRelayPart\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x12\n\nsize_bytes\x18\x02 \x01(\x04\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\"\x96\x01\n\rRelayResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12&\n\x07results\x18\x02 \x03(\x0b\x32\x15.kvapi.v1.RelayResult\x12\x16\n\x0ereceived_bytes\x18\x03 \x01(\x04\x12!\n\x04part\x18\x04 \x01(\x0b\x32\x13.kvapi.v1.RelayPart2E\n\x05Relay\x12<\n\x05Relay\x12\x16.kvapi.v1.RelayRequest\x1a\x17.kvapi.v1.RelayResponse(\x01\x30\x01\x42,\n\x0fkvnode.kvapi.v1P\x01Z\x17kvnode/kvapi/v1;kvapiv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -25,15 +25,15 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['DESCRIPTOR']._options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\017kvnode.kvapi.v1P\001Z\027kvnode/kvapi/v1;kvapiv1'
   _globals['_RELAYCALL']._serialized_start=78
-  _globals['_RELAYCALL']._serialized_end=244
-  _globals['_RELAYREQUEST']._serialized_start=247
-  _globals['_RELAYREQUEST']._serialized_end=394
-  _globals['_RELAYRESULT']._serialized_start=396
-  _globals['_RELAYRESULT']._serialized_end=495
-  _globals['_RELAYPART']._serialized_start=497
-  _globals['_RELAYPART']._serialized_end=570
-  _globals['_RELAYRESPONSE']._serialized_start=573
-  _globals['_RELAYRESPONSE']._serialized_end=723
-  _globals['_RELAY']._serialized_start=725
-  _globals['_RELAY']._serialized_end=794
+  _globals['_RELAYCALL']._serialized_end=260
+  _globals['_RELAYREQUEST']._serialized_start=263
+  _globals['_RELAYREQUEST']._serialized_end=410
+  _globals['_RELAYRESULT']._serialized_start=412
+  _globals['_RELAYRESULT']._serialized_end=511
+  _globals['_RELAYPART']._serialized_start=513
+  _globals['_RELAYPART']._serialized_end=586
+  _globals['_RELAYRESPONSE']._serialized_start=589
+  _globals['_RELAYRESPONSE']._serialized_end=739
+  _globals['_RELAY']._serialized_start=741
+  _globals['_RELAY']._serialized_end=810
 # @@protoc_insertion_point(module_scope)

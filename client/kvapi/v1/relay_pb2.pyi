@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class RelayCall(_message.Message):
-    __slots__ = ("id", "method", "request", "timeout_us", "hops", "traceparent", "tracestate", "nonblocking", "flow")
+    __slots__ = ("id", "method", "request", "timeout_us", "hops", "traceparent", "tracestate", "nonblocking", "flow", "splits")
     ID_FIELD_NUMBER: _ClassVar[int]
     METHOD_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
@@ -18,6 +18,7 @@ class RelayCall(_message.Message):
     TRACESTATE_FIELD_NUMBER: _ClassVar[int]
     NONBLOCKING_FIELD_NUMBER: _ClassVar[int]
     FLOW_FIELD_NUMBER: _ClassVar[int]
+    SPLITS_FIELD_NUMBER: _ClassVar[int]
     id: int
     method: str
     request: bytes
@@ -27,7 +28,8 @@ class RelayCall(_message.Message):
     tracestate: str
     nonblocking: bool
     flow: str
-    def __init__(self, id: _Optional[int] = ..., method: _Optional[str] = ..., request: _Optional[bytes] = ..., timeout_us: _Optional[int] = ..., hops: _Optional[int] = ..., traceparent: _Optional[str] = ..., tracestate: _Optional[str] = ..., nonblocking: bool = ..., flow: _Optional[str] = ...) -> None: ...
+    splits: int
+    def __init__(self, id: _Optional[int] = ..., method: _Optional[str] = ..., request: _Optional[bytes] = ..., timeout_us: _Optional[int] = ..., hops: _Optional[int] = ..., traceparent: _Optional[str] = ..., tracestate: _Optional[str] = ..., nonblocking: bool = ..., flow: _Optional[str] = ..., splits: _Optional[int] = ...) -> None: ...
 
 class RelayRequest(_message.Message):
     __slots__ = ("message", "calls", "cancelled", "access_epoch", "sent_bytes")

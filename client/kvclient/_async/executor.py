@@ -282,6 +282,8 @@ class Executor:
         elif method is RANGE:
             for served in response.served:
                 self._seen.on_served(served, call.request)
+                if self._router.on_split(served.shards, served.epoch):
+                    self.topology.refresh_soon()
         elif not (method is OPERATION or method is LOCATE or method is LEASES):
             self._on_served(response.served, call, pool)
         call.result = response

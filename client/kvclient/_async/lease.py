@@ -13,6 +13,7 @@ from kvclient._requests import deadline_after, key_bytes, wait_seconds
 from kvclient.errors import DeadlineExceeded, LeaseExpired
 from kvclient.types import Duration, StrOrBytes
 from kvcommon.hashing import shard_of
+from kvcommon.lease_ids import shard_of_lease
 from kvcommon.portable import boot_time
 
 
@@ -132,7 +133,9 @@ class AsyncLease(LeaseHandle):
         raw = key_bytes(key)
         deadline = self._context.deadline(timeout)
         self.check()
-        shard = shard_of(raw, await self._context.executor.topology.count_shards(deadline))
+        topology = self._context.executor.topology
+        shards = await topology.count_shards(deadline)
+        shard = shard_of(raw, shards)
         is_first = False
         try:
             with state.keepalive.mutex:
@@ -150,6 +153,8 @@ class AsyncLease(LeaseHandle):
                     state.granting.discard(shard)
                     state.changed.notify_all()
         self.check()
+        if shards != await topology.count_shards(deadline):  # A grant has revealed a split.
+            return await self.id_for_full_key(key, timeout=timeout)
         return state.parts[shard].id
 
     async def revoke(self) -> None:
@@ -169,5 +174,6 @@ class AsyncLease(LeaseHandle):
             state, response.lease, key, response.clock_drift_max, self._context.execute_unqueued
         )
         with state.keepalive.mutex:
-            if not state.end_reason:
+            # Around a split, two grants can reach the same shard. The later one stays empty, and expires.
+            if not state.end_reason and shard_of_lease(part.id) not in state.parts:
                 state.keepalive.add(part, call.sent)

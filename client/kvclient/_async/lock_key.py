@@ -63,19 +63,19 @@ async def read_queue(
     count: int,
     since: bytes | None,
     timeout: float | None,
-) -> tuple[list[KeyValue], int]:
+) -> tuple[list[KeyValue], bytes]:
     """Read up to `count` lock keys from the key `start` on, the newest first.
 
     The read is linearizable, or at least as new as the session token `since` if that is given.
 
     Returns:
-        The keys, and the shard's revision at the first page.
+        The keys, and a session token of the shard at the first page.
     """
     found: list[KeyValue] = []
     consistency = Consistency.STRONG if since is None else Consistency.SESSION
     page_token = b""
-    revision = 0
-    while len(found) < count and (page_token or not revision):
+    read_at = b""
+    while len(found) < count and (page_token or not read_at):
         call = range_call(
             prefix,
             start,
@@ -93,8 +93,8 @@ async def read_queue(
         page = await context.execute(call, timeout)
         found += map(key_value_from, page.items)
         page_token = page.next_page_token
-        revision = revision or page.served[0].revision
-    return found, revision
+        read_at = read_at or token_at(page.served[0].session, page.served[0].revision)
+    return found, read_at
 
 
 class LockKey:
@@ -268,13 +268,13 @@ class LockKey:
     async def _read_predecessors(self, count: int, since: bytes) -> tuple[list[KeyValue], bytes]:
         own = self.state.lock_key
         assert own is not None
-        found, revision = await read_queue(
+        found, read_at = await read_queue(
             self._context, self._prefix, own.key, count + 1, since, self.call_timeout
         )
         if not found or (found[0].key, found[0].revision) != (own.key, own.revision):
             self.state.is_key_changed = bool(found) and found[0].key == own.key
             raise self.lost_error("its entry in the queue was deleted or overwritten, or its lease revoked")
-        return found[1:], token_at(since, revision)
+        return found[1:], read_at
 
     async def wait(self, start: bytes, end: bytes) -> bytes:
         """Wait for the first change in [start, end) after `read_token`, or until `until`.
@@ -446,8 +446,8 @@ def _is_transient(error: KvError) -> bool:
 
 
 def token_at(token: bytes, revision: int) -> bytes:
-    """Return the session token of one shard, moved to the log index `revision`."""
-    position = kv_pb2.SessionToken.FromString(token).positions[0]
+    """Return a token with only the last position of a response's token, moved to the log index `revision`."""
+    position = kv_pb2.SessionToken.FromString(token).positions[-1]
     moved = kv_pb2.SessionPosition(
         shard=position.shard, revision=revision, history=position.history, generation=position.generation
     )

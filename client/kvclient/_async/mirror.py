@@ -47,6 +47,8 @@ class AsyncMirror(Subscription, Mapping[StrOrBytes, KeyValue]):
         self._rows: dict[int, dict[bytes, KeyValue]] = {}
         self._staged: dict[int, dict[bytes, KeyValue | None]] = {}
         """The changes of an incomplete transaction or resync, by shard. None stands for a delete."""
+        self._tokens: dict[int, bytes] = {}
+        """For each shard, the last token that lies between two transactions."""
         self._version = 0
 
     async def open(self) -> Self:
@@ -193,10 +195,12 @@ class AsyncMirror(Subscription, Mapping[StrOrBytes, KeyValue]):
     def _on_response(self, response: kv_pb2.WatchResponse) -> None:
         shard = response.served.shard
         state = response.state
-        if state == kv_pb2.WATCH_STATE_MARK:
-            return
         rows = self._rows.setdefault(shard, {})
         staged = self._staged.setdefault(shard, {})
+        if state == kv_pb2.WATCH_STATE_MARK:
+            if not staged:
+                self._tokens[shard] = response.served.session
+            return
         for event in response.events:
             item = key_value_from(event.item, self._namespace_prefix)
             if event.kind == kv_pb2.EVENT_KIND_UNCHANGED:
@@ -205,16 +209,32 @@ class AsyncMirror(Subscription, Mapping[StrOrBytes, KeyValue]):
                 staged[item.key] = item if event.kind == kv_pb2.EVENT_KIND_PUT else None
             if state == kv_pb2.WATCH_STATE_EVENTS and not event.more:
                 _apply_staged(staged, rows)
+                self._tokens[shard] = event.token or response.served.session
         if state == kv_pb2.WATCH_STATE_RESET:
             staged.clear()
         elif state == kv_pb2.WATCH_STATE_SYNCED:
             rows.clear()
             _apply_staged(staged, rows)
             self._starting.discard(shard)
+        if not staged:
+            self._tokens[shard] = response.served.session
         self._streams.multiplexer.on_read(self._shard_watches[shard], response.cost)
         self._progress += shard in self._starting
         self._version += 1
         self._changed.notify_all()
+
+    def _before_split(self, shards: int) -> dict[int, bytes]:
+        tokens = self._tokens
+        self._tokens = {
+            child: tokens[child % self._shards] for child in range(shards) if child % self._shards in tokens
+        }
+        self._staged = {}
+        divided: dict[int, dict[bytes, KeyValue]] = {}
+        for rows in self._rows.values():
+            for key, item in rows.items():
+                divided.setdefault(shard_of(self._namespace_prefix + key, shards), {})[key] = item
+        self._rows = divided
+        return tokens
 
 
 def _apply_staged(staged: dict[bytes, KeyValue | None], rows: dict[bytes, KeyValue]) -> None:

@@ -17,7 +17,7 @@ from kvclient._requests import invalid
 from kvclient.errors import Compacted, DeadlineExceeded, KvError
 from kvclient.types import Duration
 from kvcommon.hashing import shard_of, shards_of_prefix
-from kvcommon.watch_client import OnEnd, OnResponse, ShardWatch
+from kvcommon.watch_client import OnEnd, OnResponse, ShardWatch, shards_after_split
 
 CREDIT = 4 * 1024 * 1024
 """The bytes that a watch may have unread in this process, over all of its shards."""
@@ -111,11 +111,7 @@ class Subscription(ABC):
         deadline = context.deadline(self._timeout)
         self._reset()
         self._shards = request.shards = await context.executor.topology.count_shards(deadline)
-        shards = (
-            [shard_of(request.key, self._shards)]
-            if request.key
-            else shards_of_prefix(request.prefix, self._shards)
-        )
+        shards = _shards_of(request, self._shards)
         if self._shard_watches:
             raise invalid("watch", "is being opened by another task or thread; create a new one")
         if request.consistency == kv_pb2.CONSISTENCY_STRONG:
@@ -178,7 +174,40 @@ class Subscription(ABC):
     def _on_response(self, response: kv_pb2.WatchResponse) -> None:
         """Handle the next response of a shard. The mutex is held."""
 
+    def _before_split(self, shards: int) -> dict[int, bytes]:
+        """Prepare for this many shards. Return the token after which each present shard's children resume."""
+        return {shard: watch.token for shard, watch in self._shard_watches.items()}
+
+    def _split(self, shards: int) -> None:
+        """Replace the watch of each shard by those of its children. The mutex is held."""
+        self._context.router.on_split(shards)
+        self._context.executor.topology.refresh_soon()
+        tokens = self._before_split(shards)
+        parents = dict(self._shard_watches)
+        before = self._shards
+        self._shards = self._request.shards = shards
+        self._shard_watches.clear()
+        children = _shards_of(self._request, shards)
+        self._starting = {child for child in children if child % before in self._starting}
+        for parent in parents.values():
+            self._streams.multiplexer.remove(parent)
+        for child in children:
+            parent = parents[child % before]
+            watch = self._shard_watches[child] = self._streams.multiplexer.add(
+                self._request,
+                child,
+                CREDIT // len(children),
+                parent.sink,
+                token=tokens.get(parent.shard, b""),
+            )
+            watch.fresh_at = parent.fresh_at
+            watch.denial_grace_s = parent.denial_grace_s
+
     def _on_error(self, error: KvError) -> None:
+        if (shards := shards_after_split(error)) > self._shards and not shards % self._shards:
+            if not self._is_closed and self._error is None:
+                self._split(shards)
+            return
         self._error = self._error or error
         self._stop(self._shard_watches.values())
 
@@ -196,3 +225,7 @@ class Subscription(ABC):
     def _check_opened(self) -> None:
         if not self._shard_watches:
             raise invalid("watch", "is not open; enter it with `async with`, or call open()")
+
+
+def _shards_of(request: kv_pb2.WatchRequest, shards: int) -> list[int]:
+    return [shard_of(request.key, shards)] if request.key else shards_of_prefix(request.prefix, shards)

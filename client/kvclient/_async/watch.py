@@ -19,6 +19,7 @@ from kvclient._requests import deadline_after, wait_seconds
 from kvclient.changes import Change, Resync
 from kvclient.errors import ClientClosed
 from kvclient.types import Duration
+from kvcommon.watch_client import ShardWatch
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar  # `typing.TypeVar` accepts a default only from Python 3.13 on.
@@ -52,14 +53,15 @@ class AsyncWatch(Subscription, Generic[Event]):
         on_changes: Callable[[kv_pb2.Served], None],
     ) -> None:
         super().__init__(context, namespace_prefix, request, timeout, on_changes)
-        self._unread: deque[tuple[kv_pb2.WatchResponse, float]] = deque()
-        """The unread responses, each with its monotonic time of arrival."""
+        self._unread: deque[tuple[kv_pb2.WatchResponse, float, ShardWatch]] = deque()
+        """The unread responses, each with its monotonic time of arrival and its source."""
         self._taken = 0
         """The number of events that were consumed from the first unread response."""
-        self._tokens: dict[int, bytes] = {}
-        self._backlog = Counter[int]()
+        self._tokens: dict[ShardWatch, bytes] = {}
+        """The token of each shard. That of a parent stays after a split, for children that have none yet."""
+        self._backlog = Counter[ShardWatch]()
         """The number of unread responses, by shard."""
-        self._resyncing: dict[int, set[bytes]] = {}
+        self._resyncing: dict[ShardWatch, set[bytes]] = {}
         """The keys that a running resync has delivered so far, by shard."""
 
     @property
@@ -126,21 +128,23 @@ class AsyncWatch(Subscription, Generic[Event]):
         served = response.served
         is_progress = response.state == PROGRESS
         is_first = served.shard in self._starting
-        if is_first or (is_progress and not self._backlog[served.shard]):
+        source = self._shard_watches[served.shard]
+        # The unread events of a parent precede the progress of its children.
+        is_behind = self._backlog[source] or (self._unread and self._unread[0][2].shards < self._shards)
+        if is_first or (is_progress and not is_behind):
             self._starting.discard(served.shard)
-            self._tokens[served.shard] = served.session
+            self._tokens[source] = served.session
         if not is_progress:
-            self._backlog[served.shard] += 1
-            self._unread.append((response, time.monotonic()))
+            self._backlog[source] += 1
+            self._unread.append((response, time.monotonic(), source))
         if is_first or not is_progress:
             self._changed.notify_all()
 
     def _take(self) -> Change | Resync | None:
         """Consume one event, or one response without events. Return None if there is nothing to deliver."""
-        response, arrived = self._unread[0]
+        response, arrived, source = self._unread[0]
         served = response.served
         events = response.events
-        shard = served.shard
         token = served.session
         prefix = self._namespace_prefix
         delivered: Change | Resync | None = None
@@ -148,19 +152,19 @@ class AsyncWatch(Subscription, Generic[Event]):
             event = events[self._taken]
             self._taken += 1
             token = event.token or token
-            if shard in self._resyncing:
-                self._resyncing[shard].add(event.item.key.removeprefix(prefix))
+            if source in self._resyncing:
+                self._resyncing[source].add(event.item.key.removeprefix(prefix))
             if event.kind != kv_pb2.EVENT_KIND_UNCHANGED:
                 delivered = change_from(event, response, time.monotonic() - arrived, prefix)
         elif response.state == RESET and response.again:
-            self._resyncing[shard] = set()
-        elif response.state == SYNCED and shard in self._resyncing:
-            keys = frozenset(self._resyncing.pop(shard))
-            delivered = Resync(shard=shard, shards=self._shards, keys=keys, namespace_prefix=prefix)
-        self._tokens[shard] = token
+            self._resyncing[source] = set()
+        elif response.state == SYNCED and source in self._resyncing:
+            keys = frozenset(self._resyncing.pop(source))
+            delivered = Resync(shard=source.shard, shards=source.shards, keys=keys, namespace_prefix=prefix)
+        self._tokens[source] = token
         if self._taken == len(events):
             self._unread.popleft()
-            self._backlog[shard] -= 1
+            self._backlog[source] -= 1
             self._taken = 0
-            self._streams.multiplexer.on_read(self._shard_watches[shard], response.cost)
+            self._streams.multiplexer.on_read(source, response.cost)
         return delivered

@@ -14,6 +14,7 @@ from kvclient._sync.keepalive import LeaseState, ShardLease
 from kvclient.errors import DeadlineExceeded, LeaseExpired
 from kvclient.types import Duration, StrOrBytes
 from kvcommon.hashing import shard_of
+from kvcommon.lease_ids import shard_of_lease
 from kvcommon.portable import boot_time
 
 
@@ -133,7 +134,9 @@ class Lease(LeaseHandle):
         raw = key_bytes(key)
         deadline = self._context.deadline(timeout)
         self.check()
-        shard = shard_of(raw, self._context.executor.topology.count_shards(deadline))
+        topology = self._context.executor.topology
+        shards = topology.count_shards(deadline)
+        shard = shard_of(raw, shards)
         is_first = False
         try:
             with state.keepalive.mutex:
@@ -151,6 +154,8 @@ class Lease(LeaseHandle):
                     state.granting.discard(shard)
                     state.changed.notify_all()
         self.check()
+        if shards != topology.count_shards(deadline):  # A grant has revealed a split.
+            return self.id_for_full_key(key, timeout=timeout)
         return state.parts[shard].id
 
     def revoke(self) -> None:
@@ -170,5 +175,6 @@ class Lease(LeaseHandle):
             state, response.lease, key, response.clock_drift_max, self._context.execute_unqueued
         )
         with state.keepalive.mutex:
-            if not state.end_reason:
+            # Around a split, two grants can reach the same shard. The later one stays empty, and expires.
+            if not state.end_reason and shard_of_lease(part.id) not in state.parts:
                 state.keepalive.add(part, call.sent)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import groupby
 
@@ -76,7 +76,7 @@ def availability(
             for node in members
         ),
         shards=shard_availability,
-        system=_system(shard_availability),
+        system=_system(shard_availability, {each.shard for each in shard_histories if each.is_from_split}),
         outcomes=outcomes.node_success_rates(answers),
         clients=clients,
         counted={answer.node: Interval(answer.started_ms, answer.at_ms) for answer in answers},
@@ -164,13 +164,15 @@ def _shard(history: shards.ShardHistory, window: Interval, end_ms: int) -> Shard
     )
 
 
-def _system(found: Sequence[ShardAvailability]) -> SystemAvailability:
+def _system(found: Sequence[ShardAvailability], from_split: Container[int]) -> SystemAvailability:
     """Return the cluster's availability: it is down while any shard is down.
 
-    The cluster counts as observed while all shards that have any record are observed.
+    The cluster counts as observed while all shards that have any record are observed. The shards in
+    `from_split` did not exist before their records begin, so the others decide.
     """
     known = [shard for shard in found if shard.observed]
-    observed = covered_by_at_least([shard.observed for shard in known], len(known)) if known else ()
+    oldest = [shard for shard in known if shard.shard not in from_split] or known
+    observed = covered_by_at_least([shard.observed for shard in oldest], len(oldest)) if known else ()
     outages = []
     down = union(outage.interval for shard in known for outage in shard.outages)
     for interval in (part for whole in observed for part in clip(down, whole)):

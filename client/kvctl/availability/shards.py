@@ -18,6 +18,9 @@ from kvctl.availability.observers import ReportedState
 from kvctl.cli.format import enum_name
 
 UNKNOWN = "UNSPECIFIED"
+SPLIT = "SPLIT"
+HANDOVERS = ("TRANSFER", SPLIT)
+"""The causes of the planned changes of a leader."""
 HANDOVER_MS_MAX = 1_000
 """Requests wait during a transfer of the leadership and do not fail, so only a longer one is an outage."""
 
@@ -31,6 +34,11 @@ class ShardHistory:
     leaderships: tuple[tuple[str, Interval], ...]
     elections: tuple[Election, ...]
     outages: tuple[Outage, ...]
+
+    @property
+    def is_from_split(self) -> bool:
+        """True if the history begins with a split, before which the shard's keys were in its parent."""
+        return bool(self.elections) and self.elections[0].cause == SPLIT
 
 
 def histories(
@@ -114,7 +122,7 @@ def _history(
 
 
 def _unavailable_ms(election: Election) -> int:
-    is_handover = election.cause == "TRANSFER" and election.leaderless_ms <= HANDOVER_MS_MAX
+    is_handover = election.cause in HANDOVERS and election.leaderless_ms <= HANDOVER_MS_MAX
     return 0 if is_handover else election.leaderless_ms
 
 
@@ -151,7 +159,7 @@ def _outage(
     stopped = any(state.dead for state in states) and ReportedState.FAILED not in states
     if after is None:
         return Outage(gap, stopped, f"leader {before.leader} was unavailable")
-    planned = after.cause == "TRANSFER" or (after.cause in ("START", UNKNOWN) and stopped)
+    planned = after.cause in HANDOVERS or (after.cause in ("START", UNKNOWN) and stopped)
     return Outage(gap, planned, _describe_election(after, before.leader))
 
 
@@ -162,4 +170,5 @@ def _describe_election(election: Election, previous: str) -> str:
         "NODE_FAILED": f"{previous} failed, {election.leader} was elected",
         "TIMEOUT": f"{previous} timed out, {election.leader} was elected",
         "TRANSFER": f"{previous} transferred leadership to {election.leader}",
+        SPLIT: f"{election.leader} became the leader after a split",
     }.get(election.cause, f"{election.leader} was elected")

@@ -29,7 +29,8 @@ def demo(
 ) -> Result:
     """Run a guided demo of a local three-node cluster under load and failures.
 
-    The demo crashes a leader, isolates a node, and then verifies that no acknowledged write was lost.
+    The demo splits the shard, crashes a leader, isolates a node, and then verifies that no acknowledged write
+    was lost.
     """
     from kvctl.demo.run import run_demo
 

@@ -7,7 +7,8 @@ its progress.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -31,9 +32,11 @@ from kvctl.cli.options import (
 from kvctl.cli.output import Notice, Result, spinner
 from kvctl.cli.table import Table
 from kvctl.node_config import render_config
+from kvctl.split_advice import running_text, split_advice
 
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2
+    from kvctl.remote.admin import Admin
 
     Predicate = Callable[[cluster_pb2.NodesResponse], bool]
 
@@ -95,6 +98,8 @@ def _table(response: cluster_pb2.NodesResponse) -> Result:
         title += f", leaders prefer zone {response.leader_zone}"
     notes += [degraded_text(node.member) for node in response.nodes if node.member.degraded]
     notes += response.warnings
+    if response.split_target:
+        notes.append(running_text(response.split_target))
     if response.level < response.level_max:
         notes.append(
             "an upgrade is not finished: once all nodes run the new release and no rollback is needed, "
@@ -137,9 +142,32 @@ def _change(context: Context, wait: bool, is_done: Predicate, **change: Any) -> 
     """Submit a membership change. With `wait`, yield progress until `is_done` holds and no replica moves."""
     with context.admin() as admin:
         response = admin.change_members(**change)
+        if "add" in change:
+            response.warnings.extend(advice_after_add(admin, response.epoch))
     yield Result(message_json(response), [response.decided, *map(Notice, response.warnings)])
-    if not wait:
-        return
+    if wait:
+        yield from wait_for_moves(context, is_done, response.warnings if "drain" in change else None)
+
+
+def advice_after_add(admin: Admin, epoch: int) -> list[str]:
+    """Suggest a split if the cluster map of this epoch has too few shards for its members."""
+    with suppress(CliError):  # The node has been added, so the command must not fail.
+        admin.restart_timeout()
+        topology = admin.topology()
+        if topology.epoch < epoch:
+            admin.prefer_leader(topology, 0)
+            topology = admin.topology()
+        return split_advice(topology, {})
+    return []
+
+
+def wait_for_moves(
+    context: Context, is_done: Predicate, shown_warnings: Collection[str] | None = None
+) -> Results:
+    """Yield progress until `is_done` holds and no replica moves.
+
+    With `shown_warnings`, the cluster's other warnings are printed at the end.
+    """
     began = time.monotonic()
     last_progress = ""
     with spinner("Shards are moving …", context.as_json):
@@ -167,7 +195,7 @@ def _change(context: Context, wait: bool, is_done: Predicate, **change: Any) -> 
     warnings = [
         Notice(warning)
         for warning in current.warnings
-        if "drain" in change and warning not in response.warnings
+        if shown_warnings is not None and warning not in shown_warnings
     ]
     yield Result(parts=[*warnings, Notice(f"done after {time.monotonic() - began:.1f} s")])
 
@@ -254,7 +282,7 @@ def add(
         text = render_config(
             name,
             topology.cluster_id,
-            len(topology.shards),
+            0,  # A node that joins takes the number of shards from the cluster.
             members,
             has_tls,
             trust_domain=credentials.required_trust_domain,

@@ -201,10 +201,8 @@ def up(
     summary = "all nodes were already running"
     if started:
         summary = f"{len(started)} of {len(playground.names)} nodes started"
-    notices = [
-        f"{summary}; {count_text(playground.shards, 'shard')} ready after {duration_text(seconds)}; "
-        f"data in {playground.directory}"
-    ]
+    count = count_text(playground.current_shards(), "shard")
+    notices = [f"{summary}; {count} ready after {duration_text(seconds)}; data in {playground.directory}"]
     notices += [
         f"{name} is not a member of the cluster and was skipped; its files are kept until you run: "
         f"kvctl cluster remove {name} --dir {_short_path(playground.directory)}"
@@ -278,6 +276,7 @@ def add(
 
     If the node cannot join, it is removed again.
     """
+    from kvctl.commands.node import advice_after_add
     from kvctl.playground.cluster import PlaygroundError
 
     playground = open_playground(context)
@@ -292,8 +291,9 @@ def add(
             playground.wait_listening(name, timeout_s)
             with context.admin() as admin:
                 admin.endpoints = [endpoint for endpoint in playground.endpoints if endpoint != address]
-                admin.change_members(add={"name": name, "address": address})
-            is_invited = True
+                epoch = admin.change_members(add={"name": name, "address": address}).epoch
+                is_invited = True
+                advice = advice_after_add(admin, epoch)
             playground.start(name, timeout_s, expect_join=True)
         except (CliError, PlaygroundError) as error:
             is_in_doubt = isinstance(error, CliError) and error.reason in IN_DOUBT_REASONS
@@ -309,7 +309,8 @@ def add(
             raise
     seconds = time.monotonic() - began
     notice = f"{name} joined after {duration_text(seconds)}; follow the rebalancing with: kvctl node list"
-    return Result({**node_json(playground.node(name)), "seconds": round(seconds, 3)}, [name, Notice(notice)])
+    data = {**node_json(playground.node(name)), "seconds": round(seconds, 3)}
+    return Result(data, [name, *map(Notice, [notice, *advice])])
 
 
 def _leave_cluster(context: Context, playground: Playground, name: str, timeout_s: float) -> list[str]:
@@ -464,17 +465,20 @@ def status(context: Context) -> Result:
     """Show the process state and the status of each node in the playground."""
     playground = open_playground(context)
     statuses = playground.status(min(context.timeout_s, 2.0))
+    shards = playground.current_shards()
     data = {
         "directory": str(playground.directory),
         "cluster_id": playground.cluster_id,
-        "shards": playground.shards,
+        "shards": shards,
         "all_answer": all(entry.answer is not None for entry in statuses),
         "nodes": [_status_json(entry) for entry in statuses],
     }
     notes = failure_notes({entry.node.name: entry.failure for entry in statuses})
     is_denied = any(entry.failure and entry.failure.is_denial for entry in statuses)
     return Result(
-        data, [processes_table(playground, statuses), *notes], ExitCode.REFUSED if is_denied else ExitCode.OK
+        data,
+        [processes_table(playground, statuses, shards), *notes],
+        ExitCode.REFUSED if is_denied else ExitCode.OK,
     )
 
 
@@ -487,7 +491,7 @@ def _status_json(entry: NodeStatus) -> dict[str, Any]:
     return {**node_json(entry.node), "answers": True, "serves": state_text(entry.answer), "status": reported}
 
 
-def processes_table(playground: Playground, statuses: list[NodeStatus]) -> Table:
+def processes_table(playground: Playground, statuses: list[NodeStatus], shards: int) -> Table:
     """Return the table of `kvctl cluster status`, with one row per node."""
     rows: list[list[object]] = []
     for entry in statuses:
@@ -514,8 +518,8 @@ def processes_table(playground: Playground, statuses: list[NodeStatus]) -> Table
                 node.etcd_address,
             ]
         )
-    shards = count_text(playground.shards, "shard")
-    title = f"{_short_path(playground.directory)}: cluster {playground.cluster_id}, {shards}"
+    count = count_text(shards, "shard")
+    title = f"{_short_path(playground.directory)}: cluster {playground.cluster_id}, {count}"
     headers = ["node", "address", "process", "pid", "uptime", "state", "leads", "log", "etcd"]
     wide = "log" if playground.etcd_endpoints else "log etcd"
     return Table(headers, rows, title, right="pid uptime leads", wide=wide)

@@ -34,6 +34,7 @@ CAUSES = {
     "NODE_FAILED": "the previous leader failed",
     "TIMEOUT": "the previous leader timed out",
     "TRANSFER": "leadership transfer",
+    "SPLIT": "first leader after a split",
 }
 
 

@@ -1,6 +1,7 @@
 """Queries the demo's cluster for leaders, replication lag, convergence and the status of eventual writes.
 
-The synchronous methods block, so the demo calls them in a thread. Every wait has a timeout.
+The module also splits the cluster. The synchronous methods block, so the demo calls them in a thread. Every
+wait has a timeout.
 """
 
 from __future__ import annotations
@@ -13,9 +14,12 @@ from typing import TypeVar
 import kvclient
 from kvapi.v1 import cluster_pb2
 from kvctl.playground.cluster import Playground, PlaygroundError
+from kvctl.remote.admin import Admin
 from kvctl.remote.probe import ClusterProbe
+from kvctl.remote.split import follow
 
 CONVERGENCE_TIMEOUT_S = 15.0
+SPLIT_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.02
 NODE_TIMEOUT_S = 2.0
 """The timeout of a single request to a node."""
@@ -37,6 +41,18 @@ class Checks:
         with self._probe() as probe:
             return next(iter(probe.topology(self.playground.names).values()))
 
+    def split(self, shards: int) -> None:
+        """Split the cluster into this many shards, and wait for that until the timeout expires.
+
+        Raises:
+            CliError: The cluster has refused or cancelled the split.
+        """
+        deadline = time.monotonic() + SPLIT_TIMEOUT_S
+        with Admin([node.address for node in self.playground.nodes], CONVERGENCE_TIMEOUT_S) as admin:
+            for _ in follow(admin, shards, admin.change_members(shards=shards).epoch):
+                if time.monotonic() > deadline:
+                    return
+
     def entries_behind(self, name: str) -> int:
         """Return the number of committed log entries that a node has not yet applied, over all shards."""
         with self._probe() as probe:
@@ -57,8 +73,8 @@ class Checks:
         except PlaygroundError:
             return None
 
-    def wait_for_convergence(self) -> tuple[int, float]:
-        """Wait until the replicas of every shard have the same applied index and state hash.
+    def wait_for_convergence(self, shards: int) -> tuple[int, float]:
+        """Wait until the replicas of all `shards` shards have the same applied index and state hash.
 
         Returns:
             The number of shards whose replicas agree, and the seconds waited.
@@ -73,7 +89,7 @@ class Checks:
                         seen.setdefault(shard.shard, set()).add((shard.applied_index, shard.state_hash))
                 all_responded = len(statuses) == len(self.playground.names)
                 equal = sum(len(states) == 1 for states in seen.values()) if all_responded else 0
-                if equal == self.playground.shards or time.monotonic() - began > CONVERGENCE_TIMEOUT_S:
+                if equal == shards or time.monotonic() - began > CONVERGENCE_TIMEOUT_S:
                     return equal, time.monotonic() - began
                 time.sleep(POLL_INTERVAL_S)
 

@@ -1,9 +1,10 @@
 """Runs the demo's scenario against a local three-node cluster.
 
-The demo applies a steady load and runs transfers between accounts on different shards. It kills the leader of
-the busiest shard during a transfer and restarts it. It then writes to an isolated node twice: the first
-eventual write is applied, and the second is superseded by a strong write. A new key on that node survives
-the expiry of another key in its shard. Finally, the demo reads back every acknowledged write.
+The demo applies a steady load and runs transfers between accounts. The cluster starts with one shard, which
+the demo splits under that load, so that the transfers then cross shards. It kills the leader of the busiest
+shard during a transfer and restarts it. It then writes to an isolated node twice: the first eventual write is
+applied, and the second is superseded by a strong write. A new key on that node survives the expiry of another
+key in its shard. Finally, the demo reads back every acknowledged write.
 
 All printed numbers are measured during the run, and the demo fails if a claim cannot be verified.
 """
@@ -27,6 +28,7 @@ from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvcommon.hashing import shard_of
 from kvcommon.transport import TRANSPORT_DEFAULT, async_channel
 from kvctl.cli.errors import CliError, ExitCode
+from kvctl.cli.format import count_text
 from kvctl.demo.checks import CONVERGENCE_TIMEOUT_S, NODE_TIMEOUT_S, POLL_INTERVAL_S, Checks
 from kvctl.demo.load import BUSY_TAG, Latencies, Load, longest_gap_s
 from kvctl.demo.narrator import Narrator, format_seconds
@@ -36,6 +38,7 @@ from kvctl.playground.files import PlaygroundFiles
 
 NODES = 3
 SHARDS = 8
+"""The number of shards after the split."""
 RATE = 50.0
 """The rate of the load, in operations per second.
 
@@ -43,7 +46,7 @@ The nodes and the client share the machine, and may be pure Python. The rate mus
 idle, or the latencies would only show the time spent in queues.
 """
 WARM_UP_S = 1.0
-"""The time in which the client connects and the leaderships settle. It belongs to neither latency table."""
+"""The time in which the client connects and the leaderships settle. It belongs to no latency table."""
 STEADY_S = 4.0
 DOWN_S = 3.0
 """The time for which the killed node stays down."""
@@ -64,6 +67,7 @@ class Demo:
         """The measurements of the run, which --json writes to a file."""
         self.transport = transport or TRANSPORT_DEFAULT
         self.checks = Checks(playground)
+        self.shards = 0
         self.killed_at = 0.0
         self.victim_shards = set[int]()
 
@@ -73,10 +77,11 @@ class Demo:
         async with kvclient.connect(f"{self.playground.uri}?transport={self.transport}") as client:
             load = Load(client, RATE)
             transfers = Transfers(client)
-            await transfers.open()
+            await transfers.open(SHARDS)
             running = asyncio.gather(load.run(), transfers.run())
             try:
                 await self.serve(load)
+                await self.split(load)
                 during_crash = await self.crash(client, load, transfers)
             finally:
                 load.stop()
@@ -106,9 +111,10 @@ class Demo:
         took = self._elapsed("start_s", began)
         for node in self.playground.nodes:
             narrator.fact(f"{node.name}  [bold]{node.address}[/]  pid {node.pid}")
+        self.shards = await asyncio.to_thread(self.playground.current_shards)
         narrator.fact(
-            f"{self.playground.shards} shards, each with {NODES} replicas and an elected leader, "
-            f"are ready after {took}"
+            f"The cluster is ready after {took}. It has {count_text(self.shards, 'shard')} with {NODES} "
+            "replicas and an elected leader."
         )
 
     async def serve(self, load: Load) -> None:
@@ -116,7 +122,7 @@ class Demo:
         self.narrator.chapter("Run a steady load of strong and eventual puts and gets")
         self.narrator.fact(
             f"The async SDK sends {RATE:.0f} operations per second (open loop). "
-            "Half of the strong puts go to one busy shard."
+            "Half of the strong puts have the same hash tag, which keeps their shard busy."
         )
         with self.narrator.waiting("running the load …"):
             await asyncio.sleep(WARM_UP_S)
@@ -134,6 +140,35 @@ class Demo:
         )
         await load.wait_for_issued()
         self._latency_table("healthy", healthy, "while all nodes are healthy")
+
+    async def split(self, load: Load) -> None:
+        """Split the shards under the load, and report how long that has interrupted writes."""
+        narrator = self.narrator
+        narrator.chapter(f"Split into {SHARDS} shards under load, as kvctl split does")
+        if self.shards == SHARDS:
+            narrator.fact("An earlier run in this directory has already split the cluster.")
+            return
+        failures_before = load.ledger.failures.total()
+        began = time.monotonic()
+        with narrator.waiting("splitting …"):
+            await asyncio.to_thread(self.checks.split, SHARDS)
+        took = self._elapsed("split_s", began)
+        with narrator.waiting("running the load …"):
+            await asyncio.sleep(WARM_UP_S)
+        gap = longest_gap_s([ack.at for ack in load.ledger.acks], began, time.monotonic())
+        await load.wait_for_issued()
+        failures = load.ledger.failures.total() - failures_before
+        self.shards = await asyncio.to_thread(self.playground.current_shards)
+        self.figures |= {"split_gap_s": round(gap, 4), "split_failures": failures}
+        narrator.claim(
+            self.shards == SHARDS and not failures,
+            f"the cluster has {count_text(self.shards, 'shard')} after {took}, "
+            f"and [bold]{failures or 'no'} operations failed[/]",
+        )
+        narrator.fact(
+            f"The longest gap between strong writes was [bold]{format_seconds(gap)}[/]. "
+            "The two accounts of each transfer are now on different shards."
+        )
 
     def _latency_table(self, phase: str, latencies: Latencies, when: str) -> None:
         """Print the latencies of one phase, and record them under the name `phase`."""
@@ -199,7 +234,7 @@ class Demo:
                 ack.at for ack in ledger.acks if not ack.busy and ack.shard in self.victim_shards
             ],
         }
-        survivors_led = len(self.victim_shards) < self.playground.shards
+        survivors_led = len(self.victim_shards) < self.shards
         if survivors_led:
             groups["led_by_survivors"] = [
                 ack.at for ack in ledger.acks if ack.shard not in self.victim_shards
@@ -241,7 +276,7 @@ class Demo:
             "audits": transfers.audits,
             "audits_wrong": len(wrong),
         }
-        self.narrator.chapter("Verify the cross-shard transfers that ran throughout")
+        self.narrator.chapter("Verify the transfers that ran throughout the split and the crash")
         sums = "the total never changed"
         if wrong:
             sums = f"{len(wrong)} saw a wrong total, such as {wrong[0]:,}"
@@ -419,7 +454,7 @@ class Demo:
         self, client: kvclient.AsyncClient, isolated: str, others: list[str]
     ) -> None:
         """Verify that the majority deletes the expiring key and archives its tombstone."""
-        shard = shard_of(NEW_KEY, self.playground.shards)
+        shard = shard_of(NEW_KEY, self.shards)
         with self.narrator.waiting(f"waiting for {EXPIRING_KEY.decode()} to expire …"):
             is_archived = await asyncio.to_thread(self.checks.wait_for_archived_tombstone, others, shard)
             value = await self.checks.retry(lambda: client.get(EXPIRING_KEY, timeout=NODE_TIMEOUT_S))
@@ -456,11 +491,11 @@ class Demo:
             not ledger.stale_strong_reads,
             f"{len(ledger.stale_strong_reads) or 'no'} strong reads missed an acknowledged write",
         )
-        shards, seconds = await asyncio.to_thread(self.checks.wait_for_convergence)
+        shards, seconds = await asyncio.to_thread(self.checks.wait_for_convergence, self.shards)
         self.figures |= {"shards_agreeing": shards, "agreement_s": round(seconds, 4)}
         narrator.claim(
-            shards == self.playground.shards,
-            f"all replicas have the same state hash in {shards} of {self.playground.shards} shards",
+            shards == self.shards,
+            f"all replicas have the same state hash in {shards} of {self.shards} shards",
         )
 
 
@@ -473,7 +508,7 @@ def create_playground(directory: Path, base_port: int | None, transport: str) ->
     """Create or open the demo's cluster. A new cluster gets free ports unless `base_port` is given."""
     if base_port is None and not PlaygroundFiles(directory).exists():
         base_port = free_base_port(NODES)
-    return Playground.create(directory, NODES, base_port, shards=SHARDS, transport=transport or None)
+    return Playground.create(directory, NODES, base_port, transport=transport or None)
 
 
 def run_demo(
@@ -510,7 +545,7 @@ def run_demo(
     except KeyboardInterrupt:
         is_interrupted = True
         raise
-    except (kvclient.KvError, grpc.RpcError, PlaygroundError) as error:
+    except (kvclient.KvError, grpc.RpcError, PlaygroundError, CliError) as error:
         narrator.claim(False, f"the demo was aborted: {escape(str(error))}")
     finally:
         for node in playground.nodes:

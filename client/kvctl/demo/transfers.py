@@ -14,6 +14,7 @@ from collections import Counter
 from typing import NamedTuple
 
 from kvclient import AsyncClient, Get, Key, KvError, OutcomeUnknown, Put, TxnResult
+from kvcommon.hashing import shard_of
 from kvctl.demo.load import BUSY_TAG
 
 TELLERS = 4
@@ -94,13 +95,16 @@ class Transfers:
         self._may_begin.set()
         self._in_flight = 0
 
-    async def open(self) -> None:
-        """Create the accounts in one transaction. Each pair has one account on the busy shard."""
-        busy = (await self._client.locate(f"account/{BUSY_TAG}")).shard
+    async def open(self, shards: int) -> None:
+        """Create the accounts in one transaction.
+
+        Once the cluster has `shards` shards, exactly one account of each pair is on the busy shard.
+        """
+        busy = shard_of(BUSY_TAG.encode(), shards)
         number = 0
         while len(self.pairs) < TELLERS:
             number += 1
-            if (await self._client.locate(f"account/{number}")).shard != busy:
+            if shard_of(f"account/{number}".encode(), shards) != busy:
                 self.pairs.append(Pair(self._client, (f"account/{BUSY_TAG}/{number}", f"account/{number}")))
         puts = [Put(key, str(OPENING_BALANCE)) for pair in self.pairs for key in pair.keys]
         revisions = revisions_of(await self._client.txn().then(*puts).commit())

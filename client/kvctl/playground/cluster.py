@@ -178,7 +178,7 @@ class Playground:
 
     @property
     def shards(self) -> int:
-        """The number of shards."""
+        """The number of shards with which the cluster was created. See also `current_shards`."""
         return self._files.load().shards
 
     @property
@@ -220,6 +220,12 @@ class Playground:
         with self._probe() as probe:
             answers = probe.status([node.name for node in nodes if node.state == "running"], timeout_s)
         return [NodeStatus(node, answers.get(node.name), probe.failures.get(node.name)) for node in nodes]
+
+    def current_shards(self) -> int:
+        """Return the number of shards after any splits, or `shards` if no node responds."""
+        with self._probe() as probe:
+            views = probe.topology(self._running_names())
+        return max((len(view.shards) for view in views.values()), default=self.shards)
 
     def leaders(self) -> dict[int, str]:
         """Return the running node that leads each shard, by its own account. Omit shards without a leader."""

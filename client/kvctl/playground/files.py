@@ -123,6 +123,7 @@ class ClusterRecord:
     cluster_id: str
     base_port: int
     shards: int
+    """The number of shards with which the cluster was created. A split does not change it."""
     transport: str
     """The gRPC implementation, or an empty string for kvnode's default."""
     nodes: dict[str, NodeRecord]
@@ -296,10 +297,13 @@ def check_unchanged(directory: Path, record: ClusterRecord, wanted: Mapping[str,
     }
     for option, value in wanted.items():
         if value is not None and value != actual[option]:
+            split = f"omit --shards and run kvctl split {value}, " * (
+                option == "shards" and value > record.shards
+            )
             raise PlaygroundError(
                 f"{directory} already contains a cluster with --{option.replace('_', '-')} {actual[option]}, "
                 f"which cannot be changed to {value}",
-                hint="use another --dir, or delete this cluster: "
+                hint=f"{split}use another --dir, or delete this cluster: "
                 f"kvctl cluster down --purge --dir {directory}",
             )
 

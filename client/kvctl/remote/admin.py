@@ -27,6 +27,8 @@ ATTEMPT_TIMEOUT_S_MIN = 0.5
 The total timeout is divided among the endpoints, because a frozen node accepts connections but never
 responds.
 """
+SPLIT_STATUS_TIMEOUT_S_MIN = 3.0
+"""The minimum timeout of `SplitStatus`, which waits for two seconds before it reports a silent member."""
 REDIRECTS_MAX = 3
 NODE_UNREACHABLE_REASONS = ("UNAVAILABLE", "NOT_A_MEMBER", "DEADLINE_EXCEEDED")
 """The error reasons that concern only one node, so that the next endpoint is worth trying."""
@@ -200,6 +202,14 @@ class Admin(Channels):
             if field := error.metadata.get("field"):  # The user has never seen the request's field names.
                 error.message = error.message.removeprefix(f"{field}: ")
             raise
+
+    def split_status(self, shards: int = 0) -> cluster_pb2.SplitStatusResponse:
+        """Return the state of the split that is in progress, or check a split into `shards` shards."""
+        request = cluster_pb2.SplitStatusRequest(shards=shards)
+        timeout_s_min = SPLIT_STATUS_TIMEOUT_S_MIN
+        return self.any(
+            lambda stub, timeout_s: stub.SplitStatus(request, timeout=max(timeout_s, timeout_s_min))
+        )[1]
 
     def _remaining_s(self) -> float:
         return max(0.001, self._deadline - time.monotonic())

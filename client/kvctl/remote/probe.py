@@ -114,6 +114,7 @@ def readiness_problems(
     view of a shard that it does not host is only a guess, and is ignored.
     """
     missing = [f"{name} does not respond" for name in names if name not in views]
+    shards = max([shards, *(len(view.shards) for view in views.values())])  # A split raises the number.
     leaders: dict[int, set[str]] = {shard: set() for shard in range(shards)}
     for name, view in views.items():
         for placement in view.shards:

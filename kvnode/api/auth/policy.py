@@ -311,7 +311,9 @@ POLICIES: Mapping[str, MethodPolicy] = {
     **_service(
         "kvapi.v1.Cluster",
         **dict.fromkeys(("Locate", "Topology", "Members"), AUTHENTICATED),
-        **dict.fromkeys(("Status", "Events", "Stats", "Latency", "Availability", "Nodes"), OPERATE),
+        **dict.fromkeys(
+            ("Status", "Events", "Stats", "Latency", "Availability", "Nodes", "SplitStatus"), OPERATE
+        ),
         History=OPERATE,  # The handler omits the keys and users unless the caller may read all keys.
         **dict.fromkeys(
             ("TransferLeadership", "ResolveTransaction", "Compact"), MethodPolicy("operate", audited=CHANGE)

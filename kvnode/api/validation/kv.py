@@ -21,8 +21,9 @@ from kvnode.codec.messages import (
     RangeRequest,
     RequestId,
 )
-from kvnode.errors import InvalidRequest, SessionLost
+from kvnode.errors import InvalidRequest, SessionLost, split_in_progress, watch_outdated_by_split
 from kvnode.routing import session
+from kvnode.routing.shard_map import ShardMap
 from kvnode.types import BOUNDED, EVENTUAL, SESSION, STRONG
 
 WRITE_CONSISTENCIES: Final[tuple[int, ...]] = (STRONG, EVENTUAL)
@@ -181,11 +182,16 @@ def check_range_limits(request: RangeRequest) -> None:
         )
 
 
-def check_watch(request: kv_pb2.WatchRequest, shards: int) -> None:
+def check_watch(request: kv_pb2.WatchRequest, shard_map: ShardMap) -> None:
     """Validate the request that starts a watch, and normalize its keys and `consistency` in place.
 
-    Raise `SessionLost` if the client expects another number of shards.
+    Raise `split_in_progress` or `SessionLost` if the client expects another number of shards.
     """
+    shards = shard_map.shards
+    if request.shards in shard_map.counts[:-1]:
+        raise watch_outdated_by_split(shards)
+    if request.shards > shards and shard_map.is_frozen:
+        raise split_in_progress()
     if request.shards not in (0, shards):
         raise SessionLost(
             f"the cluster was restored with {shards} shards instead of {request.shards}; start a new watch"

@@ -30,7 +30,8 @@ def check_put(request: PutRequest, shard_map: ShardMap) -> None:
         raise InvalidRequest(name, "allowed only for strong writes; an eventual write can use ttl_ms")
     if request.lease and request.ttl_ms:
         raise InvalidRequest("ttl_ms", "cannot be combined with lease; set only one of the two")
-    if request.lease and shard_of_lease(request.lease) != (shard := shard_map.shard_of(request.key)):
+    shard = shard_map.shard_of(request.key) if request.lease else 0
+    if request.lease and not shard_map.descends_from(shard, shard_of_lease(request.lease)):
         where = f"the lease belongs to shard {shard_of_lease(request.lease)}, but the key to shard {shard}"
         raise InvalidRequest(
             "lease", f"{where}; grant a lease for this key, or give the keys the same {{tag}}"

@@ -150,7 +150,13 @@ class PeerValidator:
             replica = self._replicas.get(ack.shard)
             if replica is not None and (problem := validation.validate_term(replica.raft, ack.term)):
                 raise InvalidRequest(f"acks[{number}].term", problem)
-        if response.map is not None and (problem := validate_map(response.map, self._map.shards)):
+        if response.map is not None:
+            self._cluster_map(response.map)
+
+    def _cluster_map(self, cluster_map: members_pb2.ClusterMap) -> None:
+        if max(len(cluster_map.shards), cluster_map.split.shards) > limits.SHARDS_MAX:
+            raise InvalidRequest("map", f"a cluster can have at most {limits.SHARDS_MAX} shards")
+        if problem := validate_map(cluster_map, self._map.counts):
             raise InvalidRequest("map", problem)
 
     def _append_response(self, response: AppendResponse) -> None:
@@ -168,8 +174,7 @@ class PeerValidator:
 
     def _introduction(self, message: members_pb2.JoinRequest | members_pb2.JoinResponse) -> None:
         if message.HasField("map"):
-            if problem := validate_map(message.map, self._map.shards):
-                raise InvalidRequest("map", problem)
+            self._cluster_map(message.map)
         elif max(len(message.message.from_node), len(message.zone)) > limits.MEMBER_NAME_SIZE_MAX:
             raise InvalidRequest(
                 "message.from_node",

@@ -22,7 +22,6 @@ from kvnode.codec.messages import (
 from kvnode.errors import InvalidRequest
 from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.evaluate import new_leases
-from kvnode.transactions.split import ShardedTxn
 from kvnode.types import STRONG, Shard
 
 TxnOrPart = TxnRequest | TransactionPart
@@ -49,8 +48,6 @@ def check_txn(request: TxnRequest, shard_map: ShardMap) -> None:
     """Validate a transaction, and convert all its keys and values to bytes in place."""
     check_size(request)
     check_operations(request, shard_map)
-    if new_leases(request.then) and len(ShardedTxn(request, shard_map.shards).parts) > 1:
-        raise lease.misplaced_new_lease("then")
     kv.check_request_id(request.request)
     kv.check_session(request.session)
     kv.check_awaited(request.seen)

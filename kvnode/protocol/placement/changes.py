@@ -16,6 +16,7 @@ from kvcommon.addresses import InvalidAddress, host_and_port
 from kvcommon.member_names import node_of, with_node_names
 from kvnode import limits
 from kvnode.errors import ChangeRefused, InvalidRequest
+from kvnode.protocol.placement import split
 from kvnode.protocol.placement.allocator import effective_replication
 from kvnode.protocol.placement.cluster_map import (
     HOLDS,
@@ -32,6 +33,8 @@ from kvnode.protocol.raft.quorum import majority
 from kvnode.types import NodeName
 
 DRAIN = cluster_pb2.MEMBER_PLAN_DRAIN
+_DURING_SPLIT = ("cordon", "leader_zone", "cancel_split")
+"""The changes that leave the members and their replicas as they are."""
 SALVAGE = "start the nodes that hold the other replicas, or restore them from their disks"
 
 
@@ -67,7 +70,7 @@ def decide(
 ) -> MapUpdate:
     """Apply an operator's request to the map. Raise `ChangeRefused` or `InvalidRequest` if it is rejected."""
     update = _decide(cluster_map, request, view)
-    moves_replicas = request.WhichOneof("change") not in ("cordon", "leader_zone", "finish_upgrade")
+    moves_replicas = request.WhichOneof("change") not in (*_DURING_SPLIT, "finish_upgrade", "shards")
     return MapUpdate(
         update.map,
         with_node_names(update.message, [member.name for member in update.map.members]),
@@ -79,6 +82,14 @@ def _decide(
     cluster_map: ClusterMap, request: cluster_pb2.ChangeMembersRequest, view: LivenessView
 ) -> MapUpdate:
     kind = request.WhichOneof("change")
+    if kind == "shards":
+        return _start_split(cluster_map, request.shards)
+    if cluster_map.HasField("split") and kind not in _DURING_SPLIT:
+        raise ChangeRefused(
+            f"the members cannot change while the shards are being split: {split.CANCEL_ADVICE}"
+        )
+    if kind == "cancel_split":
+        return _cancel_split(cluster_map)
     if kind == "cordon":
         return _cordon(cluster_map, request.cordon)
     if kind == "leader_zone":
@@ -97,7 +108,8 @@ def _decide(
         return _finish_upgrade(cluster_map, view.version_max)
     raise InvalidRequest(
         "change",
-        "missing; set one of add, replace, drain, remove, cordon, leader_zone, copies or finish_upgrade",
+        "missing; set one of add, replace, drain, remove, cordon, leader_zone, copies, finish_upgrade, "
+        "shards or cancel_split",
     )
 
 
@@ -255,11 +267,6 @@ def _add(cluster_map: ClusterMap, add: cluster_pb2.AddNode, view: LivenessView) 
     warning = (
         f"{holders} nodes, {shards} shard{'s' * (shards > 1)}: {holders - shards} will not lead any shard"
     )
-    if holders > shards * cluster_map.copies:
-        warning += (
-            f", and {holders - shards * cluster_map.copies} will hold no data. To add capacity, restore a "
-            "backup into a cluster with more shards (docs/operations/new_cluster.md)"
-        )
     is_short = holders > max(shards, cluster_map.copies)
     return MapUpdate(next_map, message, (warning,) if is_short else ())
 
@@ -426,6 +433,23 @@ def _set_replication_factor(cluster_map: ClusterMap, wanted: int) -> MapUpdate:
     message = f"each shard gets {wanted} {'replicas' if wanted > 1 else 'replica'}"
     warning = f"there are only {holders} nodes: add nodes to get more replicas"
     return MapUpdate(next_map, message, (warning,) if holders < wanted else ())
+
+
+def _start_split(cluster_map: ClusterMap, shards: int) -> MapUpdate:
+    is_repeated = cluster_map.HasField("split") and cluster_map.split.shards == shards
+    next_map = cluster_map if is_repeated else split.started(cluster_map, shards)
+    return MapUpdate(
+        next_map, f"the cluster is splitting its shards from {len(cluster_map.shards)} to {shards}"
+    )
+
+
+def _cancel_split(cluster_map: ClusterMap) -> MapUpdate:
+    count = len(cluster_map.shards)
+    if not cluster_map.HasField("split"):
+        raise ChangeRefused(f"no split is in progress: the number of shards is {count}")
+    return MapUpdate(
+        split.cancelled(cluster_map), f"the split is cancelled: the number of shards stays {count}"
+    )
 
 
 def _finish_upgrade(cluster_map: ClusterMap, version_max: int) -> MapUpdate:

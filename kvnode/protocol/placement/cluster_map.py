@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from copy import deepcopy
+from itertools import pairwise
 from typing import NamedTuple
 
 from kvapi.v1 import cluster_pb2, members_pb2
@@ -110,16 +111,30 @@ def successor(cluster_map: ClusterMap) -> ClusterMap:
     return next_map
 
 
-def validate_map(cluster_map: ClusterMap, shards: int) -> str | None:
-    """Return the reason why the map is invalid for a cluster with `shards` shards, or None if it is valid."""
+def shard_counts(cluster_map: ClusterMap) -> list[int]:
+    """Return every number of shards that the cluster has had, ending with the present one."""
+    return [*(split.shards_before for split in cluster_map.splits), len(cluster_map.shards)]
+
+
+def validate_map(cluster_map: ClusterMap, counts: Sequence[int]) -> str | None:
+    """Return the reason why the map is invalid for a cluster with these `shard_counts`, or None if valid.
+
+    The map may be from before or after splits that `counts` has.
+    """
     names = dict.fromkeys(member.name for member in cluster_map.members)
     if not 0 < cluster_map.epoch < 1 << 62 or not cluster_map.history or not cluster_map.copies:
         return (
             f"invalid cluster map: epoch={cluster_map.epoch}, generation={cluster_map.history}, "
             f"replication_factor={cluster_map.copies} (none may be 0, and the epoch must be below 2^62)"
         )
-    if len(cluster_map.shards) != shards:
-        return f"the map has {len(cluster_map.shards)} shards, the cluster has {shards}"
+    stated = shard_counts(cluster_map)
+    if any(own != other for own, other in zip(counts, stated, strict=False)):
+        return f"the map has {stated[-1]} shards, the cluster has {counts[-1]}"
+    steps = stated + [cluster_map.split.shards] * cluster_map.HasField("split")
+    if [split.shards_after for split in cluster_map.splits] != stated[1:] or not all(
+        0 < before < after and after % before == 0 for before, after in pairwise(steps)
+    ):
+        return f"the map's splits lead through impossible numbers of shards: {steps[:16]}"
     if not names or "" in names or len(names) != len(cluster_map.members):
         return "the map must list at least one member, each with a unique, non-empty name"
     for number, shard in enumerate(cluster_map.shards):

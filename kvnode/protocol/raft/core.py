@@ -124,6 +124,8 @@ class Raft:
         self.last_leader = leader_history.LastLeader(now)
         self.commits_paused = False
         """While this is set, the leader does not advance the commit index."""
+        self.is_frozen = False
+        """True during the handover of a split. Appointed leaders may then replace this group at any time."""
         self.disk_stalled = False
         self._stepped_down_for_disk = False
         """True from a step-down because of a stall until another leader is known."""

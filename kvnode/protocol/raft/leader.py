@@ -523,7 +523,7 @@ def holds_lease(r: Raft, now: Seconds) -> bool:
     A majority has acknowledged heartbeats sent within the minimum election timeout, and so still rejects
     every other candidate.
     """
-    if not r.settings.leader_lease or r.transfer is not None or r.timeout_now_sent:
+    if not r.settings.leader_lease or r.transfer is not None or r.timeout_now_sent or r.is_frozen:
         return False
     length = r.settings.election_timeout_min * (1 - r.settings.clock_drift_max)
     return now < quorum_heard_at(r, now) + length

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from kvapi.v1.cluster_pb2 import (
     LEADERSHIP_CAUSE_NODE_FAILED,
+    LEADERSHIP_CAUSE_SPLIT,
     LEADERSHIP_CAUSE_START,
     LEADERSHIP_CAUSE_TIMEOUT,
     LEADERSHIP_CAUSE_TRANSFER,
@@ -54,6 +55,8 @@ class LastLeader:
         """The latest term whose election was started by a leadership transfer."""
         self.recorded_term: Term = 0
         """The latest term whose leadership has been recorded."""
+        self.is_from_split = False
+        """True if a split has created this replica since its node started."""
 
 
 def on_leader_forgotten(r: Raft) -> None:
@@ -80,6 +83,11 @@ def on_transfer(r: Raft, term: Term, now: Seconds) -> None:
     r.last_leader.heard_at = now
 
 
+def on_split(r: Raft) -> None:
+    """Record that a split has created this replica, so that its first leader is no sign of an outage."""
+    r.last_leader.is_from_split = True
+
+
 def on_node_failed(r: Raft, node: NodeName) -> None:
     """Record a FAILED verdict on the last leader, even if this replica no longer follows it."""
     if node == r.last_leader.name:
@@ -99,6 +107,8 @@ def record(r: Raft, now: Seconds) -> None:
     cause = LEADERSHIP_CAUSE_TIMEOUT
     if last.transfer_term == r.term:
         cause = LEADERSHIP_CAUSE_TRANSFER
+    elif not last.name and last.is_from_split:
+        cause = LEADERSHIP_CAUSE_SPLIT
     elif not last.name and r.role is Role.LEADER:
         cause = LEADERSHIP_CAUSE_START
     elif not last.name:

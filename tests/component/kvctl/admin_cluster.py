@@ -6,7 +6,7 @@ import asyncio
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, cast
 
 import grpc
 
@@ -44,6 +44,23 @@ class AdminNode(FakeNode):
         return await self._serve(
             "Members", context, lambda: cluster_pb2.MembersResponse(members=members, epoch=1)
         )
+
+    async def SplitStatus(self, request: cluster_pb2.SplitStatusRequest, context: Any) -> Any:
+        """Return the next of the cluster's `split_statuses`. The last one stays."""
+        statuses = cast(AdminCluster, self.cluster).split_statuses
+        return await self._serve(
+            "SplitStatus", context, lambda: statuses.pop(0) if statuses[1:] else statuses[0]
+        )
+
+    async def ChangeMembers(self, request: cluster_pb2.ChangeMembersRequest, context: Any) -> Any:
+        """Only record the request."""
+        cluster = cast(AdminCluster, self.cluster)
+
+        def change() -> cluster_pb2.ChangeMembersResponse:
+            cluster.changes.append(request)
+            return cluster_pb2.ChangeMembersResponse(epoch=cluster.epoch + 1, decided="accepted")
+
+        return await self._serve("ChangeMembers", context, change)
 
     async def Superseded(self, request: cluster_pb2.SupersededRequest, context: Any) -> Any:
         return await self._serve("Superseded", context, lambda: self.superseded(request))
@@ -201,6 +218,8 @@ class AdminCluster(FakeCluster):
     def __init__(self, nodes: int = 3, shards: int = 4) -> None:
         super().__init__(nodes, shards)
         self.nodes = {name: AdminNode(self, name) for name in self.nodes}
+        self.split_statuses = [cluster_pb2.SplitStatusResponse(shards=shards)]
+        self.changes: list[cluster_pb2.ChangeMembersRequest] = []
 
     def refuse_next(self, refusal: Refusal) -> None:
         """Make each node reject its next key operation with `refusal`."""

@@ -41,6 +41,10 @@ class FakePlayground:
     def node(self, name: str) -> SimpleNamespace:
         return SimpleNamespace(name=name, address=self.cluster.nodes[name].address, pid=1)
 
+    def current_shards(self) -> int:
+        """Return 1 until the demo asks for a split. The fake cluster has all its shards from the start."""
+        return self.cluster.changes[-1].shards if self.cluster.changes else 1
+
     def up(self) -> list[str]:
         """Return the node names. The fake cluster is already serving."""
         return self.names
@@ -98,6 +102,7 @@ def playground(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakePlayground]:
     monkeypatch.setattr("kvctl.demo.transfers.TELLER_PAUSE_S", 0.2)
     monkeypatch.setattr("kvctl.demo.transfers.AUDITOR_PAUSE_S", 0.1)
     cluster = AdminCluster()
+    monkeypatch.setattr(demo_module, "SHARDS", len(cluster.shards))
     with serving(cluster) as do:
         yield FakePlayground(cluster, do)
 
@@ -127,7 +132,11 @@ def test_demo_passes_on_a_correct_cluster(playground: FakePlayground) -> None:
     assert figures["transfers_during_crash_s"]
     assert figures["audits_wrong"] == len(figures["transfers_without_success"]) == 0
     assert (
-        text.index("while all nodes are healthy") < text.index("kill -9") < text.index("from the crash until")
+        text.index("It has 1 shard ")
+        < text.index("while all nodes are healthy")
+        < text.index("the cluster has 4 shards")
+        < text.index("kill -9")
+        < text.index("from the crash until")
     )
     rows = [*figures["latency_healthy"], *figures["latency_crash"]]
     assert {(row["operation"], row["consistency"]) for row in rows} == {
@@ -148,6 +157,17 @@ def test_demo_reports_no_gap_for_the_survivors_if_the_killed_node_led_every_shar
     assert len(demo.figures["shards_led"]) == playground.shards
     assert "crash_gap_led_by_survivors_s" not in demo.figures
     assert "surviving nodes" not in text
+
+
+def test_demo_fails_if_the_split_does_not_finish(
+    playground: FakePlayground, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvctl.demo.checks.SPLIT_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("kvctl.demo.checks.CONVERGENCE_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(playground, "current_shards", lambda: 1)
+    playground.cluster.split_statuses[0].shards = 1
+    _, text = run_demo(playground)
+    assert "✗ the cluster has 1 shard after" in text
 
 
 def test_demo_fails_if_an_acknowledged_write_is_lost(

@@ -41,7 +41,7 @@ def run_transfers(
             kvclient.connect(f"kv://{cluster.endpoints}?timeout={timeout_s}") as client,
         ):
             transfers = Transfers(client)
-            await transfers.open()
+            await transfers.open(len(cluster.shards))
             running = asyncio.create_task(transfers.run())
             for _ in range(2):
                 await transfers.burst()
@@ -83,7 +83,7 @@ def test_burst_waits_again_if_its_transfers_have_already_completed(monkeypatch: 
     async def scenario() -> None:
         async with FakeCluster() as cluster, kvclient.connect(cluster.uri) as client:
             transfers = Transfers(client)
-            await transfers.open()
+            await transfers.open(len(cluster.shards))
             # These are far slower than the real transfers, so a third of their duration is too long a wait.
             transfers.completed += [Transfer(0.0, 2.0, SUCCESS)] * TELLERS
             running = asyncio.create_task(transfers.run())

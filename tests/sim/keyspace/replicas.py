@@ -52,7 +52,7 @@ class Replicas:
         return next(reversed(self.histories.values()))
 
     def _watch(self, replica: Replica) -> None:
-        if replica.shard != shard_of(prefix_of(KEYSPACE), self._world.config.cluster.shards):
+        if replica.shard != shard_of(prefix_of(KEYSPACE), self._world.shards_at(replica.applied or 1 << 62)):
             return
         machine = replica.machine
         apply = machine.apply

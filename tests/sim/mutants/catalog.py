@@ -17,6 +17,7 @@ from . import (
     requests,
     restores,
     space,
+    splits,
     watches,
 )
 from .mutant import Mutant
@@ -37,6 +38,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *request_path.MUTANTS,
     *space.MUTANTS,
     *keyspaces.MUTANTS,
+    *splits.MUTANTS,
 )
 
 

@@ -219,8 +219,8 @@ MUTANTS = (
         (
             Change(
                 LEADER,
-                "    if not r.settings.leader_lease or r.transfer is not None or r.timeout_now_sent:\n",
-                "    if not r.settings.leader_lease:\n",
+                "    if not r.settings.leader_lease or r.transfer is not None or r.timeout_now_sent or",
+                "    if not r.settings.leader_lease or",
             ),
         ),
     ),

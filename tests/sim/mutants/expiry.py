@@ -60,7 +60,7 @@ MUTANTS = (
         "put-without-age",
         "A put does not carry the lease time, so its TTL counts from the last entry that did.",
         "kvnode.routing.proposer",
-        "command.age_ms = replica.lease_time_ms()",
+        "command.age_ms = replica.lease_time_ms() if command.cluster is None else 0",
         "pass",
     ),
     _mutant(

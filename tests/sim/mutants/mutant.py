@@ -37,6 +37,8 @@ class Mutant:
     scenarios: tuple[str, ...]
     """The names in `tests.sim.faults.SCENARIOS` to run, starting with the most likely to expose the bug."""
     changes: tuple[Change, ...]
+    seed_prefix: str = ""
+    """The start of each new seed, by which the simulator enables a feature such as splits."""
 
     def source(self, module: str, original: str) -> str:
         """Return the mutated source. Raise `ValueError` unless each replaced text occurs exactly once."""

@@ -55,7 +55,7 @@ class MutantRun:
             return self.saved
         number = self.tried - (self.saved is not None)
         scenarios = self.mutant.scenarios
-        return Seed(scenarios[number % len(scenarios)], str(first + number))
+        return Seed(scenarios[number % len(scenarios)], f"{self.mutant.seed_prefix}{first + number}")
 
 
 class MutantRunner:

@@ -226,6 +226,8 @@ def unfinished_change(world: World) -> str:
     latest = max(maps.values(), key=lambda item: item.epoch)
     if behind := [name for name, known in maps.items() if known.epoch != latest.epoch]:
         return f"{behind} do not know epoch {latest.epoch}"
+    if latest.HasField("split"):
+        return "a split is in progress"
     if moved := [item.name for item in latest.members if item.address != world.network.addresses[item.name]]:
         return f"the map has old addresses of {moved}"
     if moving := [number for number, shard in enumerate(latest.shards) if shard.HasField("next")]:

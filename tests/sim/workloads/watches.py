@@ -12,6 +12,7 @@ import contextlib
 import itertools
 import math
 from bisect import bisect_right
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from kvapi.v1 import kv_pb2
@@ -60,6 +61,16 @@ def state_at(world: World, shard: Shard, at: Cursor) -> dict[bytes, bytes]:
     writes = between(world, shard, Cursor((0, 0)), at)
     last = {write.key: write for write in writes if write.kind != "superseded"}
     return {key: write.value for key, write in last.items() if write.kind == "put"}
+
+
+def positions_in(world: World, token: bytes) -> dict[Shard, kv_pb2.SessionPosition]:
+    """Return a token's latest position for the keys of each final shard."""
+    found: dict[Shard, kv_pb2.SessionPosition] = {}
+    for position in kv_pb2.SessionToken.FromString(token).positions:
+        for shard in world.final_shards_in(position.shard, position.shards or world.config.cluster.shards):
+            if shard not in found or Cursor.of(position).applied >= Cursor.of(found[shard]).applied:
+                found[shard] = position
+    return found
 
 
 def newest(world: World) -> dict[Shard, int]:
@@ -112,11 +123,12 @@ class Consumer:
         """Check one delivered event, or None for no event, against the watch's new resume token."""
         if delivered is not None:
             self._take(delivered)
-        for position in kv_pb2.SessionToken.FromString(token).positions:
-            shard = position.shard
+        for shard, position in positions_in(self._world, token).items():
+            if self._key and shard != shard_of(self._key, self._world.final_shards):
+                continue
             at = Cursor.of(position)
             is_syncing = position.HasField("synced")
-            mine = delivered if delivered is not None and delivered.shard == shard else None
+            mine = delivered if delivered is not None and shard in self._shards_of(delivered) else None
             if shard not in self.at:
                 self._require(
                     position.revision >= self._least.get(shard, 0),
@@ -143,6 +155,11 @@ class Consumer:
                 self._require(not wrong, STATE, (position, sorted(wrong)))
             self.at[shard] = at
 
+    def _shards_of(self, delivered: Change | Resync) -> Sequence[Shard]:
+        if isinstance(delivered, Resync):
+            return self._world.final_shards_in(delivered.shard, delivered.shards)
+        return [shard_of(delivered.key, self._world.final_shards)]
+
     def _check_delivered(self, shard: Shard, at: Cursor, change: Change | None) -> None:
         expected = [write for write in between(self._world, shard, self.at[shard], at) if self._wants(write)]
         delivered = []
@@ -162,7 +179,10 @@ class Consumer:
                 for write in between(self._world, shard, at, whole)
                 if self._wants(write) and write.revision == change.revision
             ]
-            self._require(change.txn_continues == bool(rest), "an entry's events come together", change)
+            # Before the last split, the rest may also be in other final shards.
+            is_final = self._world.shards_at(change.revision) == self._world.final_shards
+            is_together = change.txn_continues == bool(rest) or (change.txn_continues and not is_final)
+            self._require(is_together, "an entry's events come together", change)
         self._require(
             delivered == [(write.revision, *write[2:6]) for write in expected],
             ONCE,
@@ -171,13 +191,12 @@ class Consumer:
 
     def _take(self, delivered: Change | Resync) -> None:
         world = self._world
-        view = self._views[delivered.shard]
         if isinstance(delivered, Resync):
             world.counts["watch resyncs"] += 1
-            self._views[delivered.shard] = {
-                key: value for key, value in view.items() if not delivered.is_gone(key)
-            }
+            for shard, view in self._views.items():
+                self._views[shard] = {key: value for key, value in view.items() if not delivered.is_gone(key)}
             return
+        view = self._views[self._shards_of(delivered)[0]]
         world.counts[
             "watch events, tentative" if delivered.kv.tentative else f"watch events, {delivered.cause}"
         ] += 1
@@ -358,8 +377,8 @@ class Watchers:
         """Check that each shard of the mirror equals the state at one log index. Return True at the goal."""
         world = self._world
         is_done = self._goal is not None
-        for shard, feed in mirror._shard_watches.items():
-            (at,) = kv_pb2.SessionToken.FromString(feed.token).positions
+        token = b"".join(feed.token for feed in mirror._shard_watches.values())
+        for shard, at in positions_in(world, token).items():
             index = at.synced if at.HasField("synced") else at.revision - bool(at.ordinal)
             votes = [at.voted - bool(at.voted_ordinal)]
             if at.HasField("synced"):  # The token does not tell which transactions the mirror had received.
@@ -368,9 +387,7 @@ class Watchers:
             states = [state_at(world, shard, Cursor((index, math.inf), (vote, math.inf))) for vote in votes]
             allowed = [{key: value for key, value in one.items() if key.startswith(prefix)} for one in states]
             actual = {
-                key: item.value
-                for key, item in mirror.items()
-                if shard_of(key, world.config.cluster.shards) == shard
+                key: item.value for key, item in mirror.items() if shard_of(key, world.final_shards) == shard
             }
             if actual not in allowed:
                 world.violate(

@@ -72,6 +72,11 @@ def test_number_of_shards_that_the_cluster_does_not_have_is_a_warning() -> None:
     assert "cluster.shards is 4, but the cluster has 16" in finding.found
 
 
+def test_number_of_shards_from_before_a_split_is_no_warning() -> None:
+    peer = GOOD._replace(shards=16, earlier_shards=(4, 8))
+    assert assess_peer(make_config(cluster__shards="4"), "n2", peer).severity == Severity.OK
+
+
 @pytest.mark.parametrize(
     ("ahead", "round_trip", "severity"),
     [

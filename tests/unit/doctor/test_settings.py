@@ -84,7 +84,7 @@ def test_suspicious_setting_yields_one_finding_with_advice(
     [
         ({"cluster__replication_factor": "1"}, "a running cluster, use: kvctl node replication-factor 3"),
         ({"cluster__replication_factor": "2"}, "a running cluster, use: kvctl node replication-factor 3"),
-        (TOO_FEW_SHARDS, "before the first start; it cannot be changed later"),
+        (TOO_FEW_SHARDS, "before the first start, or run kvctl split afterwards"),
     ],
 )
 def test_advice_says_what_can_be_changed_later(settings: dict[str, str], advice: str) -> None:

@@ -59,7 +59,9 @@ def controller_of_n3(peers: Peers, epochs: list[int], refusing: Collection[str] 
         "headers": headers,
         "transport": peers,
     }
-    unused: dict[str, Any] = dict.fromkeys(("proposer", "detector", "leaders", "wall_ms", "prepare_version"))
+    unused: dict[str, Any] = dict.fromkeys(
+        ("proposer", "detector", "leaders", "wall_ms", "prepare_version", "check_split", "on_split")
+    )
     return ClusterMapController(
         MAP,
         "",

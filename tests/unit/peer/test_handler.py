@@ -33,7 +33,7 @@ async def test_rejections_are_logged_at_most_once_per_interval_per_peer() -> Non
     """A faulty peer keeps resending the same invalid message."""
     clock = SimpleNamespace(now=0.0)
     driver: Any = SimpleNamespace(time=lambda: clock.now)
-    stub: Any = SimpleNamespace(check=lambda _: None, on_heartbeat=None, on_probe=None)
+    stub: Any = SimpleNamespace(check=lambda _: None, splits=0, on_heartbeat=None, on_probe=None)
     handler = PeerHandler(driver, {}, stub, stub, stub, stub, stub, {}, {}, _reject)
 
     async def send(sender: str) -> None:
@@ -69,7 +69,7 @@ async def timing_of_append(
 
     driver: Any = SimpleNamespace(loop=asyncio.get_running_loop(), time=lambda: 0.0, wake=lambda shard: None)
     stub: Any = SimpleNamespace(
-        check=lambda _: None, add_header=lambda _, it: it, on_heartbeat=None, on_probe=None
+        check=lambda _: None, splits=0, add_header=lambda _, it: it, on_heartbeat=None, on_probe=None
     )
     replicas: Any = {0: SimpleNamespace(on_append=on_append, shard=0)}
     handler = PeerHandler(driver, replicas, stub, stub, stub, stub, times, {}, {}, lambda request: None)

@@ -94,7 +94,8 @@ def test_directory_without_format_file_has_the_format_of_its_segments(machine: M
     [
         (
             b"kvnode data format 9\nwritten by kvnode 3.4.0\n",
-            f"data has data format 9, from a newer release, but kvnode {__version__} reads format {VERSION}. "
+            f"data has data format 9, from a newer release, but kvnode {__version__} reads format "
+            f"{cluster_version.MIN_SUPPORTED} to {cluster_version.MAX_SUPPORTED}. "
             "Nothing was changed. Install kvnode 3.4.0. Do not start from an older copy",
         ),
         (

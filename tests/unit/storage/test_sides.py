@@ -14,6 +14,7 @@ import pytest
 from kvnode.errors import Corrupt, CorruptRow
 from kvnode.limits import SHARDS_MAX
 from kvnode.storage import sides
+from kvnode.storage.live_records import NODE_ROWS
 from kvnode.storage.long_keys import path_of
 from kvnode.storage.store import LmdbStore, Row, Store
 from kvnode.storage.store_reader import local_root
@@ -51,6 +52,59 @@ def test_staged_rows_are_invisible_until_the_switch(store: Store) -> None:
     assert rows_of(store) == OLD
     store.switch(0, keeps_local=True)
     assert rows_of(store) == NEW
+
+
+def test_restage_changes_only_inactive_rows_and_returns_their_net_number(store: Store) -> None:
+    assert store.restage({0: NEW, 1: NEW[:5]}) == {(0, b"d"): 400, (0, b"e"): 1, (1, b"d"): 5}
+    overwritten = (NEW[0][0], bytes(100_000))
+    added = store.restage({0: [overwritten, (NEW[1][0], None), (b"dabsent", None), (NEW[-1][0], None)]})
+    assert (added, rows_of(store), rows_of(store, 1)) == ({(0, b"d"): -1, (0, b"e"): -1}, OLD, [])
+    assert store.restage({0: [(overwritten[0], None)]}) == {(0, b"d"): -1}
+    store.switch_all({0: []}, [])
+    assert rows_of(store) == NEW[2:-1]
+
+
+def test_switch_all_activates_the_rows_of_all_shards_with_the_row_of_the_node(store: Store) -> None:
+    """Shard 0 keeps its local rows, shard 1 is new, and shard 2 has no staged rows."""
+    store.commit({0: [(b"l1", b"pending")], 3: OLD})
+    store.restage({0: NEW[:200], 1: NEW[200:]})
+    store.switch_all({0: [(NEW[0][0], None)], 1: [(b"m", b"1")], 2: [(b"m", b"2")]}, [(b"M", b"map")])
+    expected = [[*NEW[1:200], (b"l1", b"pending")], [*NEW[200:], (b"m", b"1")], [(b"m", b"2")], OLD]
+    assert ([rows_of(store, shard) for shard in range(4)], store.get(NODE_ROWS, b"M")) == (expected, b"map")
+    assert 0 in store.shards_with_inactive_rows
+    for shard in range(3):
+        sweep_all(store, shard)
+    assert [rows_of(store, shard) for shard in range(4)] == expected
+    assert (store.shards_with_inactive_rows, store.usage().inactive_bytes) == ([], 0)
+
+
+def test_failed_switch_all_changes_no_shard(store: Store) -> None:
+    def failing() -> Iterator[Row]:
+        yield b"M", b"map"
+        raise ZeroDivisionError
+
+    store.restage({0: NEW, 1: NEW})
+    with pytest.raises(ZeroDivisionError):
+        store.switch_all({0: [(b"m", b"")], 1: []}, failing())
+    assert (rows_of(store), rows_of(store, 1), store.get(NODE_ROWS, b"M")) == (OLD, [], None)
+    store.switch_all({0: [], 1: []}, [])
+    assert (rows_of(store), rows_of(store, 1)) == (NEW, NEW)
+
+
+def test_two_splits_survive_reopening_and_pass_a_scrub(tmp_path: Path) -> None:
+    """The digests must follow the rows that are overwritten or deleted while they are inactive."""
+    with opened(tmp_path) as store:
+        store.commit({0: OLD})
+    for shards, rows in ((range(2), NEW), (range(4), OLD)):
+        with opened(tmp_path) as store:
+            sweep_all(store, 0)
+            sweep_all(store, 1)
+            store.restage({shard: [(b"dgone", bytes(100_000)), *OLD] for shard in shards})
+            store.restage({shard: [(b"dgone", None), *((key, None) for key, _ in OLD)] for shard in shards})
+            store.switch_all(dict.fromkeys(shards, rows), [(b"M", b"%d" % len(shards))])
+        with opened(tmp_path) as store:
+            assert [rows_of(store, shard) for shard in shards] == [rows] * len(shards)
+            assert (scrubbed(store), store.get(NODE_ROWS, b"M")) == (set(), b"%d" % len(shards))
 
 
 def test_switch_keeps_the_local_rows_as_of_the_last_commit(store: Store) -> None:

@@ -43,7 +43,7 @@ app.kubernetes.io/component: node
 {{- end }}
 
 {{/*
-The number of shards. Without the value, an installed release keeps its number, and a new one gets that of
+The initial number of shards. Without the value, an installed release keeps its number, and a new one gets that of
 `kvcommon.hashing.automatic_shards`. The nodes cannot choose it, because only three of them bootstrap.
 */}}
 {{- define "kvnode.shards" -}}

@@ -105,7 +105,8 @@
 {{- $wanted := include "kvnode.fixedValues" $ | fromJson }}
 {{- range $key, $value := dig "metadata" "annotations" "kvnode/fixed-values" "{}" . | fromJson }}
 {{- if ne $value (get $wanted $key) }}
-{{- fail (printf "%s cannot change from %q to %q: keep the value, or restore a backup into a new release" $key $value (get $wanted $key)) }}
+{{- $advice := ternary "and run kvctl split" "or restore a backup into a new release" (eq $key "cluster.shards") }}
+{{- fail (printf "%s cannot change from %q to %q: keep the value, %s" $key $value (get $wanted $key) $advice) }}
 {{- end }}
 {{- end }}
 {{- end }}

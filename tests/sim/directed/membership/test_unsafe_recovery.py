@@ -99,7 +99,7 @@ def test_survivor_serves_all_its_data_as_a_cluster_of_one() -> None:
         restarted = await restart(alone)
         assert await get(restarted, b"new") == b"1"
         assert [member.name for member in restarted.map.members] == ["n2"]
-        assert (restarted.map.history, validate_map(restarted.map, SHARDS)) == (NEW_GENERATION, None)
+        assert (restarted.map.history, validate_map(restarted.map, [SHARDS])) == (NEW_GENERATION, None)
         assert restarted.replicas[0].machine.placement.cluster_map == restarted.map, (
             "the next membership change must start from this map"
         )

@@ -13,6 +13,7 @@ from kvnode.api.validation import kv
 from kvnode.codec.messages import GetResponse
 from kvnode.errors import InvalidRequest
 from kvnode.routing.responses import add_text
+from kvnode.routing.shard_map import make_shard_map
 from tests.support.messages import method_name
 from tests.support.node_services import KV_METHODS
 
@@ -43,7 +44,7 @@ CHECKS: dict[type, Callable[[Any], None]] = {
 def check(request: Any) -> Any:
     """Parse a request as the node does, run the validator for its type, and return the parsed request."""
     if isinstance(request, Watch):
-        kv.check_watch(request, shards=8)
+        kv.check_watch(request, make_shard_map({"n1": "n1:7000"}, 8, 1))
         return request
     parsed = KV_METHODS[method_name(request)].parse(request.SerializeToString())
     if isinstance(request, Range):

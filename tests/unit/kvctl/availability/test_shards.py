@@ -66,6 +66,16 @@ def test_leadership_transfer_is_no_outage_unless_it_takes_long(gap_ms: int, expe
     assert [election.leader for election in found.elections] == ["n1", "n2"]
 
 
+def test_split_is_no_outage_and_keeps_the_earlier_history_of_the_system() -> None:
+    world = led_world()
+    world.at(10_000, world.lead, "n1", 0, 2, "", 30, "SPLIT")
+    world.at(10_000, world.lead, "n2", 1, 2, "", 30, "SPLIT")
+    world.run(20_000)
+    found = availability(world.answers(), replicas=REPLICAS)
+    assert (found.system.outages, found.system.figures.up_ms) == ((), 19_000)
+    assert shard(found, 1).figures.up_ms == 10_000
+
+
 def test_shard_is_down_while_leader_is_paused() -> None:
     """No other node takes over, so the same leadership continues after the pause."""
     world = led_world()

@@ -317,7 +317,7 @@ def test_map_stays_valid_after_any_sequence_of_changes(
         assert following.epoch == known.epoch + (following is not known)
         for name in removable_members(following):
             following = departed(following, name)
-        assert validate_map(following, SHARDS) is None
+        assert validate_map(following, [SHARDS]) is None
         assert any(member.plan == HOLDS and member.uid for member in following.members)
         new = set(plans(following)) - there
         assert not new & seen
@@ -447,8 +447,8 @@ def test_member_that_lost_its_disk_during_its_removal_can_be_replaced() -> None:
     ]
 
 
-def test_node_that_will_hold_no_data_is_reported() -> None:
+def test_nodes_that_will_lead_no_shard_are_reported() -> None:
     known = cluster()
     del known.shards[1:]
     [warning] = decide(known, add("n5"), view(waiting=["n5"])).warnings
-    assert "2 will hold no data. To add capacity, restore a backup" in warning
+    assert warning == "5 nodes, 1 shard: 4 will not lead any shard"

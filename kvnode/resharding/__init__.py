@@ -1,0 +1,1 @@
+"""Splits the shards of a running cluster (docs/protocols/split.md)."""
