@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from kvctl.cli.errors import CliError
 from kvctl.cli.format import count_text
 from kvctl.cli.format_status import used_text
 
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2
+    from kvctl.remote.admin import Admin
 
 SHARDS_PER_NODE = 2
 USED_WARNING_RATIO = 0.4
@@ -48,6 +51,18 @@ def split_advice(
             f"data takes: if the cluster is to grow, run {command} soon, or first add space"
         )
     return advice
+
+
+def advice_after_add(admin: Admin, epoch: int) -> list[str]:
+    """Suggest a split if the cluster map of this epoch has too few shards for its members."""
+    with suppress(CliError):  # The node has been added, so the command must not fail.
+        admin.restart_timeout()
+        topology = admin.topology()
+        if topology.epoch < epoch:
+            admin.prefer_leader(topology, 0)
+            topology = admin.topology()
+        return split_advice(topology, {})
+    return []
 
 
 def running_text(target: int) -> str:

@@ -83,8 +83,8 @@ class Session:
     writes: dict[bytes, list[Eventual]] = field(default_factory=dict)
     acknowledged: dict[bytes, int] = field(default_factory=dict)
     revisions: dict[bytes, int] = field(default_factory=dict)
-    clocks: dict[bytes, int] = field(default_factory=dict)
-    """For each shared key, the latest timestamp that the session has read."""
+    clocks: dict[tuple[bytes, int], int] = field(default_factory=dict)
+    """For each shared key and `Served.shards`, the latest timestamp that the session has read."""
 
     def on_token(self, sent: bytes, received: bytes) -> None:
         """Adopt a response's token. If the session's token changed during the request, merge the two."""
@@ -411,8 +411,10 @@ class Workload:
         sent = session.token
         key = rng.choice(self.mixed_keys)
         if rng.random() < 0.4:
-            seen_hlc = session.clocks.get(key, 0)
+            clocks = dict(session.clocks)
             write, served = await self.put_eventually(client, key, self.value(rng), timeout, sent)
+            # A write follows everything from before a split by its log position, and needs no timestamp.
+            seen_hlc = clocks.get((key, self.world.shards if self.world.earlier else 0), 0)
             self.following.append(Following(write, seen_hlc))
             if served is not None:
                 session.on_token(sent, served)
@@ -431,7 +433,8 @@ class Workload:
         self.weak_reads.append(
             WeakRead(key, response.value, response.revision, response.tentative, client.name)
         )
-        session.clocks[key] = max(session.clocks.get(key, 0), response.hlc)
+        read = key, response.served.shards
+        session.clocks[read] = max(session.clocks.get(read, 0), response.hlc)
         if not response.tentative:
             before = session.revisions.get(key, 0)
             if response.revision < before:

@@ -7,8 +7,7 @@ its progress.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Mapping
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -20,6 +19,7 @@ from kvctl.cli.completion import node_argument
 from kvctl.cli.errors import CliError, ExitCode, successes, usage
 from kvctl.cli.format import count_text, message_json, size_text
 from kvctl.cli.format_status import degraded_text, member_state_text, plan_text
+from kvctl.cli.moves import POLL_INTERVAL_S, PROGRESS_INTERVAL_S, read_nodes, shards_text, wait_for_moves
 from kvctl.cli.options import (
     CLUSTER,
     Context,
@@ -32,16 +32,13 @@ from kvctl.cli.options import (
 from kvctl.cli.output import Notice, Result, spinner
 from kvctl.cli.table import Table
 from kvctl.node_config import render_config
-from kvctl.split_advice import running_text, split_advice
+from kvctl.split_advice import advice_after_add, running_text
 
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2
-    from kvctl.remote.admin import Admin
 
     Predicate = Callable[[cluster_pb2.NodesResponse], bool]
 
-POLL_INTERVAL_S = 0.2
-PROGRESS_INTERVAL_S = 2.0
 
 NodeArgument = Annotated[str, node_argument("NODE", "Name of the node.")]
 WaitOption = Annotated[
@@ -64,15 +61,6 @@ class Direction(StrEnum):
     REMOVE = "remove"
 
 
-def _nodes(context: Context) -> cluster_pb2.NodesResponse:
-    with context.admin() as admin:
-        return admin.nodes()
-
-
-def _numbers(shards: Iterable[int]) -> str:
-    return ",".join(map(str, shards)) or "-"
-
-
 def _table(response: cluster_pb2.NodesResponse) -> Result:
     rows = []
     for node in response.nodes:
@@ -84,8 +72,8 @@ def _table(response: cluster_pb2.NodesResponse) -> Result:
                 node.member.address,
                 state,
                 node.zone or "-",
-                _numbers(node.shards),
-                _numbers(node.leads),
+                shards_text(node.shards),
+                shards_text(node.leads),
                 " ".join(moving) or "-",
                 plan_text(node) or "-",
             ]
@@ -116,7 +104,7 @@ def _table(response: cluster_pb2.NodesResponse) -> Result:
 @command(group, "list")
 def list_nodes(context: Context) -> Result:
     """List the nodes with the shards that they host and lead, and any replica moves in progress."""
-    response = _nodes(context)
+    response = read_nodes(context)
     _fill_leads(context, response)
     return _table(response)
 
@@ -147,57 +135,6 @@ def _change(context: Context, wait: bool, is_done: Predicate, **change: Any) -> 
     yield Result(message_json(response), [response.decided, *map(Notice, response.warnings)])
     if wait:
         yield from wait_for_moves(context, is_done, response.warnings if "drain" in change else None)
-
-
-def advice_after_add(admin: Admin, epoch: int) -> list[str]:
-    """Suggest a split if the cluster map of this epoch has too few shards for its members."""
-    with suppress(CliError):  # The node has been added, so the command must not fail.
-        admin.restart_timeout()
-        topology = admin.topology()
-        if topology.epoch < epoch:
-            admin.prefer_leader(topology, 0)
-            topology = admin.topology()
-        return split_advice(topology, {})
-    return []
-
-
-def wait_for_moves(
-    context: Context, is_done: Predicate, shown_warnings: Collection[str] | None = None
-) -> Results:
-    """Yield progress until `is_done` holds and no replica moves.
-
-    With `shown_warnings`, the cluster's other warnings are printed at the end.
-    """
-    began = time.monotonic()
-    last_progress = ""
-    with spinner("Shards are moving …", context.as_json):
-        while not is_done(current := _nodes(context)) or current.moving:
-            arriving = [
-                f"{node.member.name} +{_numbers(node.arriving)}" for node in current.nodes if node.arriving
-            ]
-            leaving = [
-                f"{node.member.name} -{_numbers(node.leaving)}" for node in current.nodes if node.leaving
-            ]
-            progress = "; ".join([*arriving, *leaving]) or current.waits_for
-            if progress != last_progress and not context.as_json:
-                last_progress = progress
-                if progress:
-                    line = Notice(f"{time.monotonic() - began:5.1f} s  {progress}")
-                    yield Result(parts=[line], members=[node.member.name for node in current.nodes])
-            if context.timeout_option_s and time.monotonic() - began > context.timeout_option_s:
-                raise CliError(
-                    ExitCode.UNAVAILABLE,
-                    "DEADLINE_EXCEEDED",
-                    f"not done after {context.timeout_option_s:g} s: {progress}",
-                    "the change continues in the background; see kvctl node list",
-                )
-            time.sleep(POLL_INTERVAL_S)
-    warnings = [
-        Notice(warning)
-        for warning in current.warnings
-        if shown_warnings is not None and warning not in shown_warnings
-    ]
-    yield Result(parts=[*warnings, Notice(f"done after {time.monotonic() - began:.1f} s")])
 
 
 def _is_settled(name: str) -> Predicate:
@@ -353,7 +290,7 @@ def cordon(
                 raise CliError(
                     ExitCode.UNAVAILABLE,
                     "DEADLINE_EXCEEDED",
-                    f"{node} still leads shards {_numbers(leads)} after {wait:g} s",
+                    f"{node} still leads shards {shards_text(leads)} after {wait:g} s",
                     "it hands them over when another replica is healthy and caught up; see kvctl health",
                 )
             time.sleep(POLL_INTERVAL_S)
@@ -361,7 +298,7 @@ def cordon(
 
 
 def _shards_led_by(context: Context, name: str) -> list[int]:
-    response = _nodes(context)
+    response = read_nodes(context)
     _fill_leads(context, response)
     return [shard for node in response.nodes if _matches(node, name) for shard in node.leads]
 
@@ -442,7 +379,7 @@ def sync(
     reported = ""
     while True:
         try:
-            step = next_sync_step(_nodes(context), wanted, only)
+            step = next_sync_step(read_nodes(context), wanted, only)
             if step is None:
                 yield Result({"nodes": list(wanted)}, [Notice("no further changes are needed")])
                 return

@@ -276,8 +276,8 @@ def add(
 
     If the node cannot join, it is removed again.
     """
-    from kvctl.commands.node import advice_after_add
     from kvctl.playground.cluster import PlaygroundError
+    from kvctl.split_advice import advice_after_add
 
     playground = open_playground(context)
     timeout_s = context.timeout_option_s or SERVE_TIMEOUT_S

@@ -14,10 +14,10 @@ import typer
 
 from kvctl.cli.errors import CliError, ExitCode, usage
 from kvctl.cli.format import count_text, duration_text, message_json, size_text
+from kvctl.cli.moves import PROGRESS_INTERVAL_S, wait_for_moves
 from kvctl.cli.options import CLUSTER, Context, Results, app, command, timeout_option
 from kvctl.cli.output import Notice, Part, Result, note, spinner
 from kvctl.cli.table import Table
-from kvctl.commands.node import PROGRESS_INTERVAL_S, wait_for_moves
 
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2
