@@ -28,6 +28,7 @@ from kvnode.errors import (
     OutcomeUnknown,
     Overloaded,
     SessionExpired,
+    StaleShardMap,
     Unavailable,
 )
 from kvnode.grpc_status import from_rpc_error
@@ -48,7 +49,16 @@ EXACT_LIMITS = "a request is invalid only beyond a limit"
 SECRET = b"secret"
 POP_SIZE_BYTES = 6 * KIB
 TIMEOUT_S = 1.0
-ATTEMPT_ERRORS = (Conflict, DeadlineExpired, NoLeader, NotLeader, Overloaded, SessionExpired, Unavailable)
+ATTEMPT_ERRORS = (
+    Conflict,
+    DeadlineExpired,
+    NoLeader,
+    NotLeader,
+    Overloaded,
+    SessionExpired,
+    StaleShardMap,
+    Unavailable,
+)
 """The definite errors that describe only one attempt, and say nothing about the request's earlier ones."""
 
 
