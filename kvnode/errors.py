@@ -316,6 +316,12 @@ class StaleShardMap(KvnodeError):
     retry_after_ms = 0
 
 
+def lease_of_other_shard(lease_shard: int, key_shard: int) -> InvalidRequest:
+    """Return the error for a put whose lease was granted in a shard that has never had its key."""
+    where = f"the lease belongs to shard {lease_shard}, but the key to shard {key_shard}"
+    return InvalidRequest("lease", f"{where}; grant a lease for this key, or give the keys the same {{tag}}")
+
+
 def split_in_progress(**metadata: object) -> StaleShardMap:
     """Return the error for a request that has met the handover of a split. It must be planned again."""
     return StaleShardMap(

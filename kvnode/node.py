@@ -56,6 +56,7 @@ class Node:
         self.env = env
         self.started_at = env.loop.time()
         self._map_listeners: list[Callable[[ClusterMap], None]] = []
+        self._notified_epoch = 0
 
         # A lambda stands for a part that is built later. It is first called when the node runs.
         core, recovered = wiring.recover(config, env, first_map, lambda: self.peers.liveness.failed_nodes())
@@ -77,7 +78,7 @@ class Node:
             cluster_map=lambda: self.map,
         )
         self.membership: wiring.Membership = wiring.build_membership(
-            core, self.storage, self.peers, self.serving, self._on_cluster_map
+            core, self.storage, self.peers, self.serving, self._on_cluster_map, self._notify_listeners
         )
         self.peer_handler = wiring.build_peer_handler(
             core, self.storage, self.peers, self.serving, self.membership
@@ -178,13 +179,21 @@ class Node:
         return self.serving.kv
 
     def add_map_listener(self, listener: Callable[[ClusterMap], None]) -> None:
-        """Call `listener` with the current cluster map, and with each newer one ahead of the subsystems."""
+        """Call `listener` with the current cluster map, and with each newer one ahead of the subsystems.
+
+        During a split, it also gets the maps that the subsystems must still wait for.
+        """
         self._map_listeners.append(listener)
-        listener(self.map)
+        listener(self.membership.controller.later_map or self.map)
+
+    def _notify_listeners(self, cluster_map: ClusterMap) -> None:
+        if cluster_map.epoch > self._notified_epoch:
+            self._notified_epoch = cluster_map.epoch
+            for listener in self._map_listeners:
+                listener(cluster_map)
 
     def _on_cluster_map(self, cluster_map: ClusterMap) -> None:
-        for listener in self._map_listeners:
-            listener(cluster_map)
+        self._notify_listeners(cluster_map)
         if member_with(cluster_map, self.core.identity.uid) is None:
             self.env.on_removed()
         else:

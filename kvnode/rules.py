@@ -87,6 +87,8 @@ CLIENT_RESULTS_SIZE_BYTES_MAX = 32 * 1024 * 1024
 
 The results of the longest idle client are evicted first.
 """
+SPLIT_CLIENT_SESSIONS_SIZE_BYTES_MAX = 8 * 1024 * 1024
+"""The sessions that all children of a split inherit together. A node loads them while writes are paused."""
 RESULT_OVERHEAD_BYTES: Final = 120
 """The size that a stored result counts for in addition to its response."""
 SESSION_MEMORY_BYTES: Final = 900

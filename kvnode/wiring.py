@@ -675,7 +675,12 @@ class Membership:
 
 
 def build_membership(
-    core: Core, storage: Storage, peers: Peers, serving: Serving, on_map: Callable[[ClusterMap], None]
+    core: Core,
+    storage: Storage,
+    peers: Peers,
+    serving: Serving,
+    on_map: Callable[[ClusterMap], None],
+    on_later_map: Callable[[ClusterMap], None],
 ) -> Membership:
     """Build the cluster map controller, which calls `on_map` with each newer map, and its followers."""
     env = core.env
@@ -700,6 +705,7 @@ def build_membership(
         prepare_version=partial(data_format.upgrade_to, env.disk),
         on_map=on_map,
         check_split=lambda shards: coordinator.check(shards),
+        on_later_map=on_later_map,
         on_split=lambda: participant.on_committed(),
     )
     replica_manager = ReplicaManager(

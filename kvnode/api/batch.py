@@ -189,7 +189,7 @@ class Batch(Operation[bytes]):
 
     def _is_shareable(self, shard: Shard, get: GetRequest) -> bool:
         """Validate a get, and return True if `SharedGets` can serve it. An invalid one fails later."""
-        if session.work_of(get.session):
+        if session.work_of(get.session) or self.services.shard_map.is_frozen:
             return False
         try:
             kv.check_get(get)

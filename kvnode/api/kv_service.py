@@ -149,13 +149,16 @@ class KvService:
     def operation_for(self, request: KvRequest, context: RequestContext) -> Operation[bytes]:
         """Validate a request, and return its operation. Raise a `KvnodeError` if it is invalid."""
         operation: Operation[bytes]
+        shard_map = self.services.shard_map
+        if shard_map.is_frozen and _last_seen_shard(request) >= shard_map.shards:
+            raise split_in_progress()  # The client has written to a shard that this node does not know yet.
         if work := session.work_of(_token_of(request)):
             operation = _InTurn(self.services, context, work, partial(self._operation_for, request, context))
         else:
             try:
                 operation = self._operation_for(request, context)
             except InvalidRequest:
-                if self.services.shard_map.is_frozen:  # It may name a shard that this node does not know yet.
+                if shard_map.is_frozen:  # It may name a shard that this node does not know yet.
                     raise split_in_progress() from None
                 raise
         if not isinstance(request, BatchRequest):  # Each operation of a batch is repeated by itself.
@@ -226,6 +229,13 @@ def _token_of(request: KvRequest) -> bytes:
     if isinstance(request, (PutRequest, GetRequest, DeleteRequest, IncrementRequest, RangeRequest)):
         return request.session
     return request.session if isinstance(request, (TxnRequest, DeletePrefixRequest)) else b""
+
+
+def _last_seen_shard(request: KvRequest) -> int:
+    """Return the highest shard in the field `seen` of a request that may only read."""
+    if isinstance(request, (RangeRequest, TxnRequest)):
+        return max([position.shard for position in request.seen], default=0)
+    return request.seen.shard if isinstance(request, GetRequest) and request.seen is not None else 0
 
 
 def _may_be_nonblocking(request: KvRequest) -> bool:

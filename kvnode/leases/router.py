@@ -15,7 +15,14 @@ from kvapi.v1 import kv_pb2
 from kvcommon.lease_ids import shard_of_lease
 from kvnode import limits, rules
 from kvnode.codec.messages import Command, GrantCommand, RevokeCommand
-from kvnode.errors import CorruptRow, KvnodeError, OutcomeUnknown, Overloaded, split_in_progress
+from kvnode.errors import (
+    CorruptRow,
+    KvnodeError,
+    OutcomeUnknown,
+    Overloaded,
+    StaleShardMap,
+    split_in_progress,
+)
 from kvnode.leases.lessor import Lessor
 from kvnode.observability.stages import REPLY, SHARD_READS, WAL_QUEUE
 from kvnode.protocol.placement.split import children_of
@@ -105,18 +112,21 @@ class LeaseRouter:
         """Renew leases with the next `Lessor` entry of each of their shards.
 
         A lease from before a split has a copy in each child of its shard. The entry node renews all of them,
-        and reports the lease as ended if any one has ended (invariant 19).
+        and reports the lease as ended if any one has ended (invariant 19). A lease that has only one key
+        is renewed only in that key's shard, and its other copies expire.
         """
         if request.HasField("shard"):
             return await self._at_leader(request.shard, self._renew, request, context)
         splits = self.router.map.splits
         homes = {lease: [shard_of_lease(lease)] for lease in request.leases}
-        responses = await self._at_leaders(_renewals(request, homes), self._renew, context)
+        single = self._shards_of_only_keys(request) if splits else {}
+        responses = await self._at_leaders(_renewals(request, homes | single), self._renew, context)
         self._check_layout(splits)
         copies = {
             lease: self._copies_of(lease, shared)
             for response in responses
             for lease, shared in sorted(response.shared.items())
+            if lease not in single
         }
         if copies:
             responses += await self._at_leaders(_renewals(request, copies), self._renew, context)
@@ -126,6 +136,16 @@ class LeaseRouter:
             key_changed=[lease for response in responses for lease in response.key_changed],
             served=responses[0].served,
         )
+
+    def _shards_of_only_keys(self, request: kv_pb2.RenewRequest) -> dict[int, list[Shard]]:
+        shard_map = self.router.map
+        leases = set(request.leases)
+        shards = {each.lease: shard_map.shard_of(each.key) for each in request.keys if each.is_only_key}
+        return {
+            lease: [shard]
+            for lease, shard in shards.items()
+            if lease in leases and shard_map.descends_from(shard, shard_of_lease(lease))
+        }
 
     def _copies_of(self, lease: int, shared: int) -> Sequence[Shard]:
         """Return the other shards that have a lease which was granted among `shared` shards."""
@@ -222,19 +242,34 @@ class LeaseRouter:
         splits = self.router.map.splits
         home = shard_of_lease(request.lease)
         response = await self._at_leader(home, self._revoke, request, context)
-        if not response.shared:
+        if response.found or not splits:
             return response
-        # The shard in the id goes last, because a retry learns only from it that there are copies.
-        for shards in (self._copies_of(request.lease, response.shared), [home]):
-            self._check_layout(splits)
-            parts = {
-                shard: kv_pb2.RevokeRequest(
+        # The lease may have copies even if the one in its id has expired, because not all are renewed.
+        self._check_layout(splits)
+        shard_map = self.router.map
+        context.timeline.enter(SHARD_READS)
+        parts = [
+            self._at_leader(
+                shard,
+                self._revoke,
+                kv_pb2.RevokeRequest(
                     lease=request.lease, allowed_prefixes=request.allowed_prefixes, shard=shard
-                )
-                for shard in shards
-            }
-            response = (await self._at_leaders(parts, self._revoke, context))[0]
-        return response
+                ),
+                context.untimed(),
+            )
+            for shard in range(shard_map.shards)
+            if shard_map.descends_from(shard, home)
+        ]
+        outcomes = await asyncio.gather(*parts, return_exceptions=True)
+        revoked = [each for each in outcomes if isinstance(each, kv_pb2.RevokeResponse) and each.found]
+        for error in (each for each in outcomes if isinstance(each, BaseException)):
+            if revoked and isinstance(error, KvnodeError) and not isinstance(error, StaleShardMap):
+                raise OutcomeUnknown(
+                    f"lease {request.lease} was revoked in only some of its shards: {error}"
+                ) from error
+            raise error
+        self._check_layout(splits)
+        return revoked[0] if revoked else kv_pb2.RevokeResponse(served=response.served)
 
     async def _revoke(
         self, replica: Replica, request: kv_pb2.RevokeRequest, context: RequestContext
@@ -287,9 +322,9 @@ class LeaseRouter:
             if (first := merged.setdefault(info.lease, info)) is not info:
                 first.keys.extend(info.keys[: KEYS_LISTED - len(first.keys)])
         found = [merged[lease] for lease in sorted(merged)]
-        return kv_pb2.LeasesResponse(
-            leases=found[: limits.LEASES_PAGE_MAX], count=sum(response.count for response in responses)
-        )
+        # A lease counts in the shard of its id, but after a split that copy may have expired.
+        count = max(len(found) * (len(requests) > 1), sum(response.count for response in responses))
+        return kv_pb2.LeasesResponse(leases=found[: limits.LEASES_PAGE_MAX], count=count)
 
     async def _leases(
         self, replica: Replica, request: kv_pb2.LeasesRequest, context: RequestContext

@@ -100,6 +100,8 @@ class ClusterMapController(Subsystem):
     on_map: Callable[[ClusterMap], None]
     check_split: Callable[[int], Awaitable[object]]
     """Raises `ChangeRefused` unless all members can take part in a split into that many shards."""
+    on_later_map: Callable[[ClusterMap], None]
+    """Receives each `later_map`, whose access rules must apply before this node can adopt it."""
     on_split: Callable[[], None]
     """Starts to switch this node to the shards of `later_map`, and then calls `complete_split`."""
 
@@ -135,6 +137,7 @@ class ClusterMapController(Subsystem):
         if len(cluster_map.splits) > len(self.map.splits) and member_with(cluster_map, self.headers.uid):
             if self.later_map is None or self.later_map.epoch < cluster_map.epoch:
                 self.later_map = cluster_map
+                self.on_later_map(cluster_map)
                 self.on_split()
         else:
             self._switch_to(cluster_map)
@@ -294,7 +297,7 @@ class ClusterMapController(Subsystem):
             del self._sending[name]
 
     async def exchange(self) -> list[NodeName]:
-        """Exchange maps with all members now. Return the members that could not be reached."""
+        """Exchange maps with all members now. Return the members that have not stored ours."""
         names = self._joined_peers()
         reached = await asyncio.gather(*map(self._exchange_with, names))
         return [name for name, is_reached in zip(names, reached, strict=True) if not is_reached]
@@ -310,7 +313,7 @@ class ClusterMapController(Subsystem):
                 self.adopt(response.map)
         except (PeerUnreachable, KvnodeError):
             return False  # The caller retries.
-        return True
+        return bool(response.map.epoch >= request.map.epoch)  # It is older until the peer has made a split.
 
     async def on_join(self, request: members_pb2.JoinRequest) -> members_pb2.JoinResponse:
         """Handle a peer's introduction: adopt its map if newer, or register it as a join candidate.

@@ -42,6 +42,7 @@ from kvnode.runtime.prefetch import Prefetcher, ScanPrefetch
 from kvnode.runtime.sweeper import Sweeper
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import Worker
+from kvnode.shard.event_buffer import EventBuffer
 from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import META, Position
@@ -72,6 +73,8 @@ PAUSE_MAX: Seconds = 60.0
 """The bounds of the exponential backoff after a snapshot did not fit."""
 PAUSE_FACTOR = 4
 """The pause also lasts this many times as long as the attempt, which may have written a whole shard."""
+EVENTS_SIZE_BYTES_MAX = limits.PEER_MESSAGE_SIZE_BYTES_MAX // 2 - 1024 * 1024
+"""The events that fit into a snapshot's last chunk beside the largest row."""
 NO_ROOM_ADVICE = "Give this node more space, or delete keys, which makes the snapshot smaller"
 
 
@@ -263,6 +266,8 @@ class Snapshots:
             offset += len(data)
         last = previous if previous is not None else _request(replica.shard, term, header, 0, b"")
         last.done = True
+        if to not in replica.raft.voters:  # A move may replace all replicas that have these events.
+            last.events = replica.machine.events.export(header.index, EVENTS_SIZE_BYTES_MAX)
         yield last
 
     async def on_chunk(
@@ -470,6 +475,10 @@ class Snapshots:
         shard = replica.shard
         began = self.driver.loop.time()
         try:
+            events = EventBuffer()
+            if request.events:
+                events.now = self.driver.times.clock()
+                events.load(request.events, request.last_index)
             async with self.flusher.lock:
                 if self.replicas.get(shard) is not replica:
                     raise ValueError("the replica was removed from this node during the transfer")
@@ -493,6 +502,8 @@ class Snapshots:
             except Corrupt as error:
                 self.driver.fatal(error)  # Half of the state in memory still belongs to the old rows.
                 raise
+            if request.events:
+                replica.machine.events.take_over(events)
             self.flusher.replaced.pop(shard)
             sender = request.message.from_node
             seconds = self.driver.loop.time() - began

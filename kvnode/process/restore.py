@@ -164,6 +164,11 @@ def _next_steps(config: Config, header: BackupHeader, cluster_map: ClusterMap, n
     yield f"Start {config.node.name}" + (
         f". Start {others} with empty data directories, and do not restore there." if others else "."
     )
+    if len(cluster_map.shards) < len(header.cut):
+        yield (
+            f"The backup has {len(header.cut)} shards, but the configuration gives this cluster "
+            f"{len(cluster_map.shards)}. Set cluster.shards and restore again, or run kvctl split later."
+        )
     if cluster_map.restoring:
         yield "The cluster accepts writes once all replicas are in place; kvctl node list shows the progress."
     yield LOST_LOCKS_ADVICE

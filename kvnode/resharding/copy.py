@@ -15,6 +15,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TypeVar
 
+from kvnode.errors import CorruptRow
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import Flusher
@@ -27,7 +28,7 @@ from kvnode.shard.event_buffer import EventBuffer
 from kvnode.shard.expiry import EXPIRING
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import DATA
-from kvnode.shard.split_rows import Change, RowRouter, first_rows
+from kvnode.shard.split_rows import Change, RowRouter, first_rows, inherited_sessions
 from kvnode.space.accounting import Space
 from kvnode.storage.disk import Disk, DiskFailed, OutOfSpace, retry_if_full
 from kvnode.storage.store import Store
@@ -243,12 +244,18 @@ class SplitCopy:
     # ---- ending --------------------------------------------------------------------------------------------
 
     def last_rows(self, committed: ClusterMap) -> dict[Shard, list[Change]]:
-        """Return the rows with which `Store.switch_all` completes each child."""
-        return {
-            child: first_rows(parent.replica.machine, child, committed, *self._counts(parent, child))
-            for parent in self._parents.values()
-            for child in parent.router.children
-        }
+        """Return the rows with which `Store.switch_all` completes each child. Raises `CopyLost`."""
+        rows: dict[Shard, list[Change]] = {}
+        for parent in self._parents.values():
+            machine = parent.replica.machine
+            try:
+                sessions = inherited_sessions(machine, self.shards)
+            except CorruptRow as error:
+                self._failure = CopyLost(error.message)
+                raise self._failure from error
+            for child in parent.router.children:
+                rows[child] = sessions + first_rows(machine, child, committed, *self._counts(parent, child))
+        return rows
 
     def events(self) -> dict[Shard, EventBuffer]:
         """Return the complete event buffer of each child."""

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from kvcommon.keyspaces import prefix_of
-from kvcommon.lease_ids import MIGRATED_OWNER
+from kvcommon.lease_ids import MIGRATED_OWNER, shard_of_lease
 from kvnode import limits, rules
 from kvnode.cluster_version import NEW_COMMANDS
 from kvnode.codec.messages import Command, KeyspaceRequest, SessionPosition
@@ -22,6 +22,7 @@ from kvnode.errors import (
     NoSpace,
     Overloaded,
     Unavailable,
+    lease_of_other_shard,
     split_in_progress,
 )
 from kvnode.memory_budget import MemoryBudget
@@ -43,6 +44,7 @@ from kvnode.shard.keyspace import commands as keyspace_commands
 from kvnode.shard.keyspace.history import ACTIVE, FOLLOWING, state_error
 from kvnode.shard.keyspace.request_limits import check_limits
 from kvnode.shard.keyspace.requests import operations_of
+from kvnode.shard.leases import is_granted_before
 from kvnode.shard.prefix_deletion import PrefixPage
 from kvnode.shard.replica import Replica
 from kvnode.shard.space_budget import Growth
@@ -213,6 +215,8 @@ class Proposer:
         limits.admit(count, limits.PROPOSALS_PER_SHARD_MAX, "writes are waiting", shard=replica.shard)
         if (owner := _prepare_lease(replica, command)) is not None:
             self._admit_lease(replica, owner)
+        if self._map.splits:
+            _check_leases_of_ancestors(replica, command, self._map)
         if command.keyspace is not None:
             _check_keyspace_limits(replica, command.keyspace)
         # The only intact copy of a shard must not propose a write to a corrupt row, because it could not
@@ -422,6 +426,21 @@ def _prepare_lease(replica: Replica, command: Command) -> int | None:
     transact.shard = replica.shard
     transact.clock_drift_ppm_max = math.ceil(replica.raft.settings.clock_drift_max * 1e6)
     return wanted[0].owner
+
+
+def _check_leases_of_ancestors(replica: Replica, command: Command, shard_map: ShardMap) -> None:
+    """Reject a lease whose id names an ancestor of the shard, but which was granted after their split."""
+    leases = [] if command.put is None else [command.put.lease]
+    if (part := part_of(command)) is not None:
+        leases = [each.put.lease for each in part.then + part.otherwise if each.put is not None]
+    for lease in leases:
+        home = shard_of_lease(lease)
+        if lease and home != replica.shard and lease not in replica.machine.expiry.leases.active:
+            parted_at = max(
+                [first for count, first in shard_map.earlier if replica.shard % count == home], default=0
+            )
+            if not is_granted_before(lease, replica.machine.generation, parted_at):
+                raise lease_of_other_shard(home, replica.shard)
 
 
 def _follows_pending(replica: Replica, command: Command) -> bool:

@@ -34,8 +34,9 @@ from kvnode.errors import (
     OutcomeUnknown,
     SessionExpired,
 )
+from kvnode.memory_budget import fair_share
 from kvnode.shard.placement import Table
-from kvnode.shard.row_layout import RESPONSE
+from kvnode.shard.row_layout import CLIENT, RESPONSE
 from kvnode.types import Hlc, Index, Value
 
 SKEW: Hlc = rules.CLOCK_SKEW_MS_MAX << 16
@@ -395,11 +396,36 @@ class ClientSessions:
         horizons = {session_name(b"", number): user for number, user in self._users.items()}
         for name in changed:
             if (user := horizons.get(name)) is not None:
-                row = replication_pb2.ClientSession(owner=user.number, after=user.horizon)
-                yield name, row.SerializeToString()
+                yield name, _encode_horizon(user.number, user.horizon)
             else:
                 session = self._sessions.get(name)
                 yield name, None if session is None else _encode(session)
+
+    def newest_rows(self, size_bytes_max: int) -> list[tuple[bytes, bytes | None]]:
+        """Return the rows of a copy from which idle sessions are evicted until it has this size.
+
+        The users share the size fairly. This object does not change. Raises `CorruptRow`.
+        """
+        users = [self._users[number] for number in sorted(self._users)]
+        share = fair_share([user.memory_bytes + user.large_bytes for user in users], size_bytes_max)
+        rows: list[tuple[bytes, bytes | None]] = []
+        for user in users:
+            horizon = user.horizon
+            left = share
+            for name, session in reversed(list(user.sessions.items())):
+                size_bytes = rules.SESSION_MEMORY_BYTES + session.size_bytes
+                if size_bytes > left:
+                    horizon = max(horizon, session.active_at)
+                    continue
+                left -= size_bytes
+                rows.append((CLIENT + name, _encode(session)))
+                for sequence, result in session.results.items():
+                    if isinstance(result, _LargeResponse):
+                        key = session.response_key(sequence)
+                        rows.append((key, self._table.get(key)))
+            if horizon:
+                rows.append((CLIENT + session_name(b"", user.number), _encode_horizon(user.number, horizon)))
+        return rows
 
     def restore(self, rows: Iterator[bytes], horizon: Hlc, time: Hlc) -> None:
         """Load the sessions from their stored rows."""
@@ -443,6 +469,10 @@ def _size(result: _Kept) -> int:
     if isinstance(result, TxnResult):
         return rules.RESULT_OVERHEAD_BYTES + len(result.response)
     return rules.RESULT_OVERHEAD_BYTES + (len(result.message) if isinstance(result, CompareFailure) else 0)
+
+
+def _encode_horizon(owner: int, horizon: Hlc) -> bytes:
+    return replication_pb2.ClientSession(owner=owner, after=horizon).SerializeToString()
 
 
 def _encode(session: _Session) -> bytes:

@@ -2,7 +2,8 @@
 
 The Raft log cannot serve this purpose: it holds commands, and the outcome of a comparison, a branch or a
 conflict is known only at apply time. The buffer is not replicated state. It is nevertheless identical on all
-replicas as far back as each one reaches, so a position means the same on every replica.
+replicas as far back as each one reaches, so a position means the same on every replica, and a new replica can
+take the buffer of its leader.
 
 Invariant: the buffer holds every event of every entry above `floor`, in order.
 """
@@ -16,7 +17,7 @@ from typing import Any, Final
 from librt.strings import BytesWriter, read_f64_le, write_f64_le
 
 from kvcommon.hashing import shard_of
-from kvnode.codec.protobuf import UNLIMITED, Reader, varint
+from kvnode.codec.protobuf import UNLIMITED, Reader, UnusualEncoding, varint
 from kvnode.protocol.eventual.conflict import Superseded
 from kvnode.shard.version import Version, decode_version, row_of
 from kvnode.types import Index
@@ -28,6 +29,8 @@ ORDINAL_MAX: Final = (1 << ORDINAL_BITS) - 1
 """An ordinal that is higher than that of any event in an entry."""
 EVENT_OVERHEAD_BYTES: Final = 150
 """The approximate memory that an event needs in addition to its payload."""
+_TIME_SIZE_BYTES: Final = 8
+"""A packed event ends with the time at which it was applied."""
 BLOCK_SIZE_BYTES_MIN: Final = 16 * 1024
 BLOCK_SIZE_BYTES_MAX: Final = 256 * 1024
 """Consecutive events are joined into a block if their total size is within these bounds."""
@@ -168,6 +171,61 @@ class EventBuffer:
         self._commit_votes = other._commit_votes
         self.floor = other.floor
         self.size_bytes = other.size_bytes
+
+    def export(self, up_to: Index, size_bytes_max: int) -> bytes:
+        """Encode the newest events up to an index for `load`, as far as whole entries fit into the size."""
+        stop = self.after(position_after(up_to))
+        start = stop
+        size_bytes = 0
+        while start > 0 and size_bytes <= size_bytes_max:
+            start -= 1
+            size_bytes += EVENT_OVERHEAD_BYTES + len(self.keys[start]) + self._packed_bytes(start)
+        floor = self.positions[start] >> ORDINAL_BITS if size_bytes > size_bytes_max else self.floor
+        if floor >= up_to:
+            return b""
+        out = BytesWriter()
+        varint(out, floor)
+        commits = self.commits_between(position_after(floor), position_after(up_to))
+        varint(out, len(commits))
+        for number in commits:
+            _write_position(out, self._commit_ends[number])
+            varint(out, self._commit_votes[number])
+        for at in range(self.after(position_after(floor)), stop):
+            _write_position(out, self.positions[at])
+            _write_sized(out, self.keys[at])
+            offset = self._starts[at]
+            _write_sized(out, self._blocks[at][offset : offset + self._packed_bytes(at) - _TIME_SIZE_BYTES])
+        return out.getvalue()
+
+    def load(self, exported: bytes, up_to: Index) -> None:
+        """Fill this empty buffer with the result of `export`. Raise `ValueError` if that is malformed."""
+        try:
+            self._load(exported, up_to)
+        except UnusualEncoding:
+            raise ValueError("the events of a snapshot are malformed") from None
+
+    def _load(self, exported: bytes, up_to: Index) -> None:
+        reader = Reader(exported, UNLIMITED)
+        time = BytesWriter()
+        write_f64_le(time, self.now)  # The sender's clock means nothing here.
+        applied_at = time.getvalue()
+        self.floor = reader.uint64()
+        for _ in range(reader.uint64()):
+            self._commit_ends.append(_read_position(reader))
+            self._commit_votes.append(reader.uint64())
+        last = position_after(self.floor)
+        while reader.at < len(exported):
+            position = _read_position(reader)
+            if not last < position <= position_after(up_to):
+                raise ValueError("the events of a snapshot are out of order")
+            last = position
+            key = reader.blob()
+            packed = reader.blob() + applied_at
+            self.positions.append(position)
+            self.keys.append(key)
+            self._blocks.append(packed)
+            self._starts.append(0)
+            self.size_bytes += EVENT_OVERHEAD_BYTES + len(key) + len(packed)
 
     def add(
         self, place: Index, key: bytes, row: bytes, old: Version | None, lost: Superseded | None = None
@@ -317,6 +375,16 @@ def _pack(
         varint(out, lost.by)
     write_f64_le(out, applied_at)
     return out.getvalue()
+
+
+def _write_position(out: BytesWriter, position: Position) -> None:
+    varint(out, position >> ORDINAL_BITS)
+    varint(out, position & ORDINAL_MAX)
+
+
+def _read_position(reader: Reader) -> Position:
+    index: Index = reader.uint64()
+    return position_after(index, reader.uint64())
 
 
 def _write_sized(out: BytesWriter, value: bytes) -> None:

@@ -43,6 +43,13 @@ def lease_id(history: Hlc, index: Index, shard: Shard, owner: int) -> int:
     return owner << OWNER_SHIFT | number << SHARD_BITS | shard
 
 
+def is_granted_before(lease: int, history: Hlc, index: Index) -> bool:
+    """Return True if a lease of this generation was granted before a log index."""
+    number = lease_id(history, index, 0, 0) >> SHARD_BITS
+    distance = (number - (lease >> SHARD_BITS & (1 << 41) - 1)) % ((1 << 41) - 1)
+    return 0 < distance < 1 << 40
+
+
 class Lease:
     """An active lease: the TTL that a renewal grants and the lease time at which it expires, in ms."""
 

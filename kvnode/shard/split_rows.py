@@ -11,6 +11,7 @@ from typing import Final
 from kvapi.v1 import members_pb2
 from kvcommon.hashing import shard_of
 from kvcommon.keyspaces import KEY_PREFIX
+from kvnode import rules
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.shard.expiry import EXPIRING, LEASE_TIME_FIELDS, LEASE_TIME_ROW, LEASED, LEASES
 from kvnode.shard.leases import LEASE_NAME, shared_row
@@ -18,6 +19,7 @@ from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.placement import CLUSTER_MAP, CONFIGURATION
 from kvnode.shard.row_layout import (
     CHANGE,
+    CLIENT,
     DATA,
     DELETION,
     ENDED,
@@ -25,6 +27,7 @@ from kvnode.shard.row_layout import (
     META,
     PREPARED,
     QUARANTINED,
+    RESPONSE,
     SUPERSEDED,
     WAITING,
 )
@@ -35,7 +38,7 @@ from kvnode.types import Shard
 
 Change = tuple[bytes, bytes | None]
 
-_REBUILT: Final = (META, LEASE_TIME_ROW, CONFIGURATION, CLUSTER_MAP, LOCAL)
+_REBUILT: Final = (META, LEASE_TIME_ROW, CONFIGURATION, CLUSTER_MAP, LOCAL, CLIENT, RESPONSE)
 _KEPT_BY_PARENT: Final = (ENDED, SUPERSEDED, QUARANTINED, PREPARED, WAITING, DELETION)
 """Other nodes and operators ask for these rows by shard number. The last three are gone before a handover."""
 
@@ -72,8 +75,8 @@ class RowRouter:
     def route(self, changes: Iterable[Change], routed: dict[Shard, list[Change]]) -> None:
         """Append each change to the lists of the children that get its row.
 
-        Every child gets the rows that name no key: the results of clients, the leases, and the indexes and
-        the archive of tombstones, in which an entry for a key of another shard has no effect.
+        Every child gets the rows that name no key: the leases, and the indexes and the archive of
+        tombstones, in which an entry for a key of another shard has no effect.
         """
         for child in self.children:
             routed.setdefault(child, [])
@@ -102,6 +105,15 @@ class RowRouter:
             self.stray_keys[row_key] = row_key[9:]
         else:
             self.stray_keys.pop(row_key, None)
+
+
+def inherited_sessions(parent: StateMachine, shards_after: int) -> list[Change]:
+    """Return the client sessions that every child gets, because a result does not name its keys.
+
+    Only the most recent ones are copied, so that neither the memory nor the pause grows with the number of
+    children. A retry of an older request is rejected, as after any eviction (invariant 12).
+    """
+    return parent.clients.newest_rows(rules.SPLIT_CLIENT_SESSIONS_SIZE_BYTES_MAX // shards_after)
 
 
 def first_rows(

@@ -34,6 +34,10 @@ class WatcherOpener:
         services = self.services
         replica = services.local.replicas.get(shard)  # Without one, the node that feeds the proxy waits.
         token = request.session if request.consistency == STRONG else b""
+        if services.shard_map.is_frozen and any(
+            each.shard >= services.shard_map.shards for each in request.seen
+        ):
+            raise split_in_progress()
         if replica is None or request.resume or not (token or request.seen):
             return
         seen = next((_awaited_in(each) for each in request.seen if each.shard == shard), None)

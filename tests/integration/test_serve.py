@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -17,6 +18,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 import kvclient
 from kvapi.v1 import cluster_pb2, kv_pb2
 from kvclient import Consistency, WriteState
+from kvcommon.hashing import shard_of
 from kvctl.playground.cluster import Playground
 from tests.support import harness
 from tests.support.cluster import start_cluster
@@ -206,6 +208,25 @@ async def test_session_of_the_sdk_reads_its_own_writes(client: kvclient.AsyncCli
     later = await client.session(session.token).get("session/sdk")
     assert later is not None
     assert later.text == "19"
+
+
+async def test_client_learns_that_a_recreated_cluster_has_fewer_shards(tmp_path: Path) -> None:
+    keys = [key for number in range(20) if shard_of(key := b"k%d" % number, 6)]
+    with start_cluster(1, shards=6, directory=tmp_path) as cluster:
+        async with harness.connect(cluster) as leasing, harness.connect(cluster) as writing:
+            for kv in (leasing, writing):
+                await kv.put("k", "old")
+            port = int(cluster.endpoints[0].rpartition(":")[2])
+            cluster.down(purge=True)
+            Playground.create(cluster.directory, 1, port, shards=1, transport=harness.NODE_TRANSPORT).up()
+            async with leasing.lease(30) as lease:
+                await leasing.put(keys[0], "new", lease=lease)
+
+            async def has_new_map() -> bool:
+                await writing.put(keys[0], "new", consistency="eventual")
+                return await writing._context.executor.topology.count_shards(math.inf) == 1
+
+            await harness.until_async(has_new_map)
 
 
 async def test_session_from_recreated_cluster_is_rejected_immediately(tmp_path: Path) -> None:

@@ -70,6 +70,7 @@ SMALL: Bounds = (
     Bound("KEYSPACE_WRITE_RESPONSE_SIZE_BYTES_MAX", (8 * KIB,), rules, stream="results"),
     Bound("CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX", (16 * KIB,), rules, stream="results"),
     Bound("CLIENT_RESULTS_SIZE_BYTES_MAX", (16 * KIB, 24 * KIB), rules, stream="results"),
+    Bound("SPLIT_CLIENT_SESSIONS_SIZE_BYTES_MAX", (1, 8 * KIB), rules),
     Bound("TRANSACTIONS_PREPARED_SIZE_BYTES_MAX", (2 * KIB, 16 * KIB), rules),
     Bound("TRANSACTION_RANGES_PER_SHARD_MAX", (2, 4), rules),
     Bound("TRANSACTION_WAITING_EVENTUAL_SIZE_BYTES_MAX", (64, 512)),

@@ -62,7 +62,11 @@ class RaftInvariants:
         def ready_and_check(now: Seconds) -> Ready:
             self._check_reads(sim, replica, waiting, now)
             due = ready(now)
-            self._applied[shard] = max(self._applied.get(shard, 0), replica.applied)
+            # A child that has applied no entry yet has the state from which its parent still serves reads.
+            if replica.applied > self._applied.get(shard, 0) and not any(
+                replica.applied == first_index for _, first_index in self._world.earlier
+            ):
+                self._applied[shard] = replica.applied
             self._check_leader(sim, replica)
             self._check_clock(sim)
             return due

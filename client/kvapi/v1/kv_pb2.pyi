@@ -850,14 +850,16 @@ class RenewRequest(_message.Message):
     def __init__(self, leases: _Optional[_Iterable[int]] = ..., keys: _Optional[_Iterable[_Union[LeasedKey, _Mapping]]] = ..., shard: _Optional[int] = ...) -> None: ...
 
 class LeasedKey(_message.Message):
-    __slots__ = ("lease", "key", "revision")
+    __slots__ = ("lease", "key", "revision", "is_only_key")
     LEASE_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
+    IS_ONLY_KEY_FIELD_NUMBER: _ClassVar[int]
     lease: int
     key: bytes
     revision: int
-    def __init__(self, lease: _Optional[int] = ..., key: _Optional[bytes] = ..., revision: _Optional[int] = ...) -> None: ...
+    is_only_key: bool
+    def __init__(self, lease: _Optional[int] = ..., key: _Optional[bytes] = ..., revision: _Optional[int] = ..., is_only_key: bool = ...) -> None: ...
 
 class RenewResponse(_message.Message):
     __slots__ = ("ended", "denied", "key_changed", "served", "shared")

@@ -109,7 +109,7 @@ class AppendResponse(_message.Message):
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., results: _Optional[_Iterable[_Union[ShardAppendResult, _Mapping]]] = ..., timing: _Optional[_Union[AppendTiming, _Mapping]] = ...) -> None: ...
 
 class InstallSnapshotRequest(_message.Message):
-    __slots__ = ("message", "shard", "term", "last_index", "last_term", "offset", "data", "crc32c", "done", "others_index")
+    __slots__ = ("message", "shard", "term", "last_index", "last_term", "offset", "data", "crc32c", "done", "others_index", "events")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
@@ -120,6 +120,7 @@ class InstallSnapshotRequest(_message.Message):
     CRC32C_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
     OTHERS_INDEX_FIELD_NUMBER: _ClassVar[int]
+    EVENTS_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     shard: int
     term: int
@@ -130,7 +131,8 @@ class InstallSnapshotRequest(_message.Message):
     crc32c: int
     done: bool
     others_index: int
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., shard: _Optional[int] = ..., term: _Optional[int] = ..., last_index: _Optional[int] = ..., last_term: _Optional[int] = ..., offset: _Optional[int] = ..., data: _Optional[bytes] = ..., crc32c: _Optional[int] = ..., done: bool = ..., others_index: _Optional[int] = ...) -> None: ...
+    events: bytes
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., shard: _Optional[int] = ..., term: _Optional[int] = ..., last_index: _Optional[int] = ..., last_term: _Optional[int] = ..., offset: _Optional[int] = ..., data: _Optional[bytes] = ..., crc32c: _Optional[int] = ..., done: bool = ..., others_index: _Optional[int] = ..., events: _Optional[bytes] = ...) -> None: ...
 
 class InstallSnapshotResponse(_message.Message):
     __slots__ = ("message", "success")

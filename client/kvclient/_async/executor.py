@@ -296,7 +296,9 @@ class Executor:
             self._router.on_degraded(served.node, time.monotonic())
             if self._router.may_be_balancer(call.node):
                 pool.replace(call.node, DEGRADED_REPLACE_AFTER_S)
-        if self._router.on_served(served):
+        # A recreated cluster may have other shards. The client would then miss its own eventual writes.
+        is_misplaced = served.sequence and served.shard != self._router.shard_for(call)
+        if self._router.on_served(served) or is_misplaced:
             self.topology.refresh_soon()
 
     def _on_failure(

@@ -6,7 +6,8 @@ import time
 from typing import Self
 
 from kvclient._async.context import ClientContext
-from kvclient._async.keepalive import LeaseState, ShardLease
+from kvclient._async.keepalive import POLL_S, LeaseState, ShardLease
+from kvclient._backend import async_ as _backend
 from kvclient._lease_requests import LeaseHandle, grant_call
 from kvclient._namespace import ROOT, Namespace
 from kvclient._requests import deadline_after, key_bytes, wait_seconds
@@ -152,10 +153,15 @@ class AsyncLease(LeaseHandle):
                 with state.keepalive.mutex:
                     state.granting.discard(shard)
                     state.changed.notify_all()
-        self.check()
-        if shards != await topology.count_shards(deadline):  # A grant has revealed a split.
-            return await self.id_for_full_key(key, timeout=timeout)
-        return state.parts[shard].id
+        while shards == await topology.count_shards(deadline):
+            self.check()
+            if shard in state.parts:
+                return state.parts[shard].id
+            if time.monotonic() >= deadline:
+                raise DeadlineExceeded("the cluster's new map did not arrive in time", key=raw)
+            topology.refresh_soon()  # The grant has reached another shard, so the cluster was recreated.
+            await _backend.sleep(POLL_S)
+        return await self.id_for_full_key(key, timeout=timeout)  # The number of shards has changed.
 
     async def revoke(self) -> None:
         """End the lease and delete its keys, in all shards concurrently.

@@ -6,11 +6,12 @@ from __future__ import annotations
 import time
 from typing import Self
 
+from kvclient._backend import sync as _backend
 from kvclient._lease_requests import LeaseHandle, grant_call
 from kvclient._namespace import ROOT, Namespace
 from kvclient._requests import deadline_after, key_bytes, wait_seconds
 from kvclient._sync.context import ClientContext
-from kvclient._sync.keepalive import LeaseState, ShardLease
+from kvclient._sync.keepalive import POLL_S, LeaseState, ShardLease
 from kvclient.errors import DeadlineExceeded, LeaseExpired
 from kvclient.types import Duration, StrOrBytes
 from kvcommon.hashing import shard_of
@@ -153,10 +154,15 @@ class Lease(LeaseHandle):
                 with state.keepalive.mutex:
                     state.granting.discard(shard)
                     state.changed.notify_all()
-        self.check()
-        if shards != topology.count_shards(deadline):  # A grant has revealed a split.
-            return self.id_for_full_key(key, timeout=timeout)
-        return state.parts[shard].id
+        while shards == topology.count_shards(deadline):
+            self.check()
+            if shard in state.parts:
+                return state.parts[shard].id
+            if time.monotonic() >= deadline:
+                raise DeadlineExceeded("the cluster's new map did not arrive in time", key=raw)
+            topology.refresh_soon()  # The grant has reached another shard, so the cluster was recreated.
+            _backend.sleep(POLL_S)
+        return self.id_for_full_key(key, timeout=timeout)  # The number of shards has changed.
 
     def revoke(self) -> None:
         """End the lease and delete its keys, in all shards concurrently.

@@ -257,7 +257,9 @@ class LockKey:
             if (put := granting_put(response)) is not None:
                 drift = put.clock_drift_ppm_max / 1e6
                 granted = ShardLease(state, put.lease, self._prefix, drift, context.execute_unqueued)
-                state.lock_key = kv_pb2.LeasedKey(lease=put.lease, key=put.key, revision=put.revision)
+                state.lock_key = kv_pb2.LeasedKey(
+                    lease=put.lease, key=put.key, revision=put.revision, is_only_key=True
+                )
             keepalive.replace_pending(part, granted, sent)
         self.lease.check()
         return response

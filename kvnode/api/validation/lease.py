@@ -10,7 +10,7 @@ from kvcommon.lease_ids import shard_of_lease
 from kvnode import limits
 from kvnode.api.validation import kv
 from kvnode.codec.messages import PutRequest
-from kvnode.errors import InvalidRequest
+from kvnode.errors import InvalidRequest, lease_of_other_shard
 from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.sequences import sequential_key
 from kvnode.types import EVENTUAL
@@ -32,10 +32,7 @@ def check_put(request: PutRequest, shard_map: ShardMap) -> None:
         raise InvalidRequest("ttl_ms", "cannot be combined with lease; set only one of the two")
     shard = shard_map.shard_of(request.key) if request.lease else 0
     if request.lease and not shard_map.descends_from(shard, shard_of_lease(request.lease)):
-        where = f"the lease belongs to shard {shard_of_lease(request.lease)}, but the key to shard {shard}"
-        raise InvalidRequest(
-            "lease", f"{where}; grant a lease for this key, or give the keys the same {{tag}}"
-        )
+        raise lease_of_other_shard(shard_of_lease(request.lease), shard)
     if request.sequential:
         kv.check_key(sequential_key(request.key, 0))
         if hashed_part(request.key) == request.key:

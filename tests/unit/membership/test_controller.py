@@ -60,7 +60,16 @@ def controller_of_n3(peers: Peers, epochs: list[int], refusing: Collection[str] 
         "transport": peers,
     }
     unused: dict[str, Any] = dict.fromkeys(
-        ("proposer", "detector", "leaders", "wall_ms", "prepare_version", "check_split", "on_split")
+        (
+            "proposer",
+            "detector",
+            "leaders",
+            "wall_ms",
+            "prepare_version",
+            "check_split",
+            "on_later_map",
+            "on_split",
+        )
     )
     return ClusterMapController(
         MAP,

@@ -42,3 +42,31 @@ def test_small_events_share_blocks() -> None:
     finally:
         tracemalloc.stop()
     assert sum(300 < trace.size < 512 for trace in traces) < 100
+
+
+@pytest.mark.parametrize("size_bytes_max", [0, 5_000, 1 << 30])
+def test_loaded_buffer_has_every_exported_event_above_its_floor(size_bytes_max: int) -> None:
+    source = EventBuffer()
+    for index in range(1, 200):
+        first = len(source.keys)
+        for ordinal in range(3):
+            source.add(index, b"%d/%d" % (index, ordinal), bytes(index), None)
+        source.on_committed(index - 1, first)
+    source.evict(10_000, 200)
+    exported = source.export(150, size_bytes_max)
+    if not size_bytes_max:
+        assert not exported
+        return
+    loaded = EventBuffer()
+    loaded.load(exported, 150)
+    assert (loaded.floor == source.floor) == (size_bytes_max > 5_000)
+    assert loaded.size_bytes <= size_bytes_max
+    assert [(event.key, event.row) for event in map(loaded.event, range(len(loaded.keys)))] == [
+        (b"%d/%d" % (index, ordinal), bytes(index))
+        for index in range(loaded.floor + 1, 151)
+        for ordinal in range(3)
+    ]
+    assert len(loaded.commits_between(0, 1 << 60)) == 150 - loaded.floor
+    for malformed, up_to in ((exported[:-1], 150), (exported, 149)):
+        with pytest.raises(ValueError, match="the events of a snapshot"):
+            EventBuffer().load(malformed, up_to)

@@ -30,8 +30,8 @@ ROWS: dict[bytes, list[int]] = {
     b"u" + KEYSPACE.encode() + b"}" + NUMBER + NUMBER: [5],
     b"z" + prefix_of(KEYSPACE) + NUMBER: [5],
     **{bytes([kind]) + NUMBER: [PARENT] for kind in b"esQpwr"},
-    **dict.fromkeys((bytes([kind]) + NUMBER for kind in b"tfiFcCqyobnh"), CHILDREN),
-    **{bytes([kind]): [] for kind in b"amvgl"},
+    **dict.fromkeys((bytes([kind]) + NUMBER for kind in b"tfiFqyobnh"), CHILDREN),
+    **{bytes([kind]): [] for kind in b"amvglcC"},
 }
 """An example of each kind of row, with the children that get it."""
 

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from typing import Any
 
+import grpc
 import pytest
 
 from kvapi.v1 import kv_pb2
-from kvclient import AsyncClient, LockLost
+from kvclient import AsyncClient, InvalidArgument, LeaseExpired, LockLost, Put
 from kvclient._requests import Call
+from kvcommon.hashing import shard_of
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.resharding.splitting import KEYS, n3_switching_late, split, values
 from tests.sim.directed.steps import outcome
+from tests.sim.workloads.revocation import Admin
+from tests.sim.workloads.txn import spread
 
 TTL_S = 5
 LOCK = KEYS[1].decode()
@@ -209,3 +214,68 @@ async def test_holder_notices_that_its_lock_key_was_deleted_in_a_child(
         assert await lock.lost.wait(TTL_S / 2)
         with pytest.raises(LockLost):
             lock.check()
+
+
+@on_simulated_cluster(nodes=7)
+async def test_lock_from_before_a_split_depends_only_on_its_own_shard(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    lock = kv.lock(KEYS[0].decode(), ttl=15)
+    await lock.acquire()
+    await split(cluster, 4)
+    await asyncio.sleep(20)
+    own = shard_of(KEYS[0], 4)
+    voters = [set(shard.now.voters) for shard in cluster.node("n1").map.shards]
+    for name in next(
+        pair
+        for pair in map(set, itertools.combinations(cluster.nodes, 2))
+        if not pair <= voters[own] and any(pair <= others for others in voters)
+    ):
+        cluster.nodes[name].kill()
+    await asyncio.sleep(30)
+    lock.check()
+
+
+@on_simulated_cluster()
+async def test_lock_is_released_after_the_copy_in_its_lease_id_has_expired(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    async with kv.lock(LOCK, ttl=TTL_S) as lock:
+        await split(cluster, 2)
+        await asyncio.sleep(3 * TTL_S)
+        assert not cluster.node("n1").replicas[0].machine.expiry.leases.active
+        assert (await cluster.stub("n1").Leases(kv_pb2.LeasesRequest(), timeout=5)).count == 1
+    assert not await lock.locked()
+
+
+@on_simulated_cluster()
+async def test_revocation_that_only_some_children_allow_has_an_unknown_outcome(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    token = await Admin(cluster).add_user("app", read=[b"app/"], write=[b"app/"])
+    options = {"metadata": token.metadata, "timeout": 5}
+    stub = cluster.stub("n1")
+    own = spread(b"app/", 2, 2)[1]
+    lease = (await stub.Grant(kv_pb2.GrantRequest(key=own, ttl_ms=60_000), **options)).lease
+    for key in (own, spread(b"secret/", 2, 2)[0]):
+        await stub.Put(kv_pb2.PutRequest(key=key, lease=lease), timeout=5)
+    await split(cluster, 2)
+    with pytest.raises(grpc.RpcError, match="revoked in only some of its shards"):
+        await stub.Revoke(kv_pb2.RevokeRequest(lease=lease), **options)
+    assert await kv.count(prefix="secret/") == 1
+
+
+@on_simulated_cluster()
+async def test_put_tells_a_lease_of_a_sibling_from_one_that_has_ended(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    ended = await grant(cluster, KEYS[:1])
+    await kv.revoke_lease(ended)
+    await split(cluster, 2)
+    of_sibling = await grant(cluster, KEYS[:1])
+    with pytest.raises(LeaseExpired):
+        await kv.put(KEYS[1], "v", lease=ended)
+    with pytest.raises(InvalidArgument, match="belongs to shard 0, but the key to shard 1"):
+        await kv.put(KEYS[1], "v", lease=of_sibling)
+    with pytest.raises(InvalidArgument, match="belongs to shard 0, but the key to shard 1"):
+        await kv.txn().then(Put(KEYS[1], "v", lease=of_sibling)).commit()

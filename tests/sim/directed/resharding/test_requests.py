@@ -11,7 +11,7 @@ import pytest
 
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, Get, Increment, Put, WriteState
-from kvnode import limits
+from kvnode import limits, rules
 from kvnode.grpc_status import from_rpc_error
 from kvnode.shard.sequences import sequential_key
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
@@ -346,3 +346,22 @@ async def test_prefix_delete_skips_no_child_after_a_page_token_from_before_a_spl
         deleted.append(page.deleted)
         request.page_token = page.next_page_token
     assert (shard_counts(cluster)[0], sum(deleted), await kv.count(prefix=prefix)) == (4, 12, 0)
+
+
+@on_simulated_cluster()
+async def test_children_inherit_only_the_recent_sessions_and_reject_retries_of_the_others(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rules, "SPLIT_CLIENT_SESSIONS_SIZE_BYTES_MAX", 4 * 5 * 1_100)
+    stub = cluster.stub("n1")
+    requests = []
+    for number in range(20):
+        started = (await stub.Get(kv_pb2.GetRequest(key=KEYS[1]), timeout=5)).served.hlc
+        request_id = kv_pb2.RequestId(session=bytes([number]) * 16, sequence=1, started=started)
+        requests.append(kv_pb2.IncrementRequest(key=KEYS[1], by=1, request=request_id))
+        await stub.Increment(requests[-1], timeout=5)
+    await split(cluster, 4)
+    assert [len(replica.machine.clients) for replica in cluster.node("n1").replicas.values()] == [5] * 4
+    outcomes = [await outcome(stub.Increment(request, timeout=5)) for request in requests]
+    assert (outcomes.count("OK"), outcomes[-5:]) == (5, ["OK"] * 5)
+    assert (await kv.increment(KEYS[1])).value == 21

@@ -1,0 +1,81 @@
+"""Tests nodes that switch to the new shards long after the others, and replicas that move after a split."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from kvapi.v1 import kv_pb2
+from kvclient import AsyncClient, KvError
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.directed.resharding.splitting import (
+    KEYS,
+    begin_split,
+    n3_switching_late,
+    put_all,
+    shard_counts,
+    split,
+    until_split,
+)
+from tests.sim.directed.steps import outcome
+from tests.sim.directed.watch.test_watch_sdk import read_events
+from tests.sim.workloads.revocation import Admin
+
+
+@on_simulated_cluster()
+async def test_node_that_has_not_switched_applies_a_revocation_but_does_not_confirm_it(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """It could not store the map, so it would forget the revocation in a restart (invariant 27)."""
+    admin = Admin(cluster)
+    token = await admin.add_user("app", read=[b""], write=[b""])
+    get = kv_pb2.GetRequest(key=KEYS[1], consistency=kv_pb2.CONSISTENCY_EVENTUAL)
+    async with n3_switching_late(cluster, 2):
+        await asyncio.sleep(2)
+        assert list(await admin.change(delete_user="app")) == ["n3"]
+        assert (
+            await outcome(cluster.stub("n3").Get(get, metadata=token.metadata, timeout=3))
+            == "UNAUTHENTICATED"
+        )
+
+
+@on_simulated_cluster()
+async def test_strong_reads_at_a_parent_do_not_miss_an_eventual_write_to_its_child(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """Only n1 has switched, so the parent still has a majority and the child has none (invariant 11)."""
+    key = KEYS[1]
+    await kv.put(key, "old")
+    late = [cluster.node(name).membership for name in ("n2", "n3")]
+    for membership in late:
+        membership.controller.on_split = lambda: None
+    await begin_split(cluster, 2)
+    await cluster.until(lambda: shard_counts(cluster) == [2, 1, 1])
+    await asyncio.sleep(3)
+    await kv.put(key, "new", consistency="eventual", timeout=10)
+    for read in (kv.get(key), kv.get_many([key, KEYS[3]]), kv.count(prefix=key)):
+        with pytest.raises(KvError):
+            await read
+    for membership in late:
+        membership.split_participant.on_committed()
+    await until_split(cluster, 2)
+    assert (await kv.get(key, timeout=10)).value == b"new"
+
+
+@on_simulated_cluster(nodes=9)
+async def test_watch_resumes_from_before_a_split_after_all_replicas_of_a_child_have_moved(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    parents = set(cluster.node("n1").map.shards[0].now.voters)
+    async with kv.watch(prefix="k", resync=False) as watch:
+        await kv.put(KEYS[0], "seen")
+        await watch.next()
+        token = watch.resume_token
+    await put_all(cluster, b"before")
+    await split(cluster, 4)
+    await asyncio.sleep(30)
+    assert any(parents.isdisjoint(shard.now.voters) for shard in cluster.node("n1").map.shards)
+    await put_all(cluster, b"after")
+    async with kv.watch(prefix="k", resync=False, resume_token=token) as watch:
+        assert len(await read_events(watch)) == 2 * len(KEYS)
