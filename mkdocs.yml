@@ -62,6 +62,7 @@ nav:
           - Slow nodes: partial_failures.md
           - Membership: members.md
           - Backup and restore: backup.md
+          - Undo a mistake: recovery.md
           - Migrate from etcd: etcd_migration.md
       - Observe:
           - Observability: observability.md

@@ -32,6 +32,7 @@ BENCHMARKS = {
     "observability": "the cost of tracing",
     "pauses": "the delays that restarts, membership changes and flushes cause",
     "reconnect": "the recovery of many TLS clients from a restart of all nodes",
+    "recovery": "the cost of a continuous backup, and the restore of a prefix",
     "round-trips": "the round trips between nodes that each operation waits for",
     "sdk": "the Python SDK compared with a grpcio stub for etcd",
     "security": "the cost of mutual TLS and of handshake storms",

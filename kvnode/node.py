@@ -121,6 +121,7 @@ class Node:
             serving.watches,
             serving.lessor,
             serving.backups,
+            serving.kv.deletions,
             serving.local,
             peers.scrubber,
             storage.shard_gc,

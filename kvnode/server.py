@@ -107,7 +107,7 @@ def build_metrics(node: Node, process_collectors: Sequence[collectors.Collector]
             storage.flusher,
         ),
         partial(collectors.collect_scrubber, node.peers.scrubber),
-        partial(collectors.collect_backups, serving.backup_participant, lambda: node.map.last_backup_s),
+        partial(collectors.collect_backups, serving.backup_participant, lambda: node.map),
     ]
     return Metrics([*node_collectors, *process_collectors])
 
@@ -164,6 +164,7 @@ def build_cluster_service(
         instrumentation=serving.instrumentation,
         topology=topology,
         status=StatusHandlers(
+            cluster_map=lambda: node.map,
             stored_replicas=core.replica_set.stored,
             me=node.me,
             transport_name=node.config.node.transport,

@@ -14,6 +14,7 @@ from functools import partial
 from kvapi.v1 import gossip_pb2, members_pb2, message_pb2, replication_pb2
 from kvnode.api.admission import AdmissionController
 from kvnode.api.auth.passwords import PasswordHasher
+from kvnode.api.deletion_log import DeletionLog
 from kvnode.api.kv_service import KvService
 from kvnode.api.lease_handlers import LeaseHandlers
 from kvnode.api.relayed import RelayedMethods
@@ -657,6 +658,7 @@ def build_serving(
             instrumentation,
             admission,
             keyspaces.operation_for,
+            DeletionLog(env.wall_ms),
         ),
     )
 

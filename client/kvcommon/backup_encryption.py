@@ -21,7 +21,7 @@ _PRIVATE_KEY = "AGE-SECRET-KEY-"
 
 
 class Encryption:
-    """Encrypts one backup for some public keys.
+    """Encrypts backups for some public keys.
 
     Attributes:
         identity: An additional private key, which exists only in this process. With it, the writer can verify

@@ -3,6 +3,8 @@
 A file starts with a line that names the format. `BackupRecord` messages follow, each preceded by its size and
 CRC-32 (4 bytes each, big-endian): a header, the chunks, and a trailer. The trailer has the number of keys and
 the SHA-256 of all preceding bytes. A file without a matching trailer is invalid.
+
+A delta of a continuous backup has another first line, so that no release mistakes it for a full backup.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ from __future__ import annotations
 import hashlib
 import struct
 import zlib
-from collections.abc import Iterable, Iterator, MutableSequence
+from collections.abc import Generator, Iterable, Iterator, MutableSequence
 from typing import BinaryIO
 
 from google.protobuf.message import DecodeError
@@ -19,6 +21,7 @@ from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader, BackupRecord, BackupT
 from kvcommon.keyspaces import NAME_PATTERN
 
 FIRST_LINE = b"kvnode backup 1\n"
+DELTA_FIRST_LINE = b"kvnode change 1\n"
 RECORD_SIZE_BYTES_MAX = 16 * 1024 * 1024
 _FRAME = struct.Struct(">II")
 
@@ -26,10 +29,15 @@ _FRAME = struct.Struct(">II")
 class InvalidBackup(Exception):
     """A backup file is invalid. The message continues a sentence about the file: "is truncated at byte 7"."""
 
+    def __init__(self, message: str, path: str = "") -> None:
+        super().__init__(message)
+        self.path = path
+        """The path or URL of the file, if it is known."""
 
-def encode_backup(header: BackupHeader, chunks: Iterable[BackupChunk]) -> Iterator[bytes]:
+
+def encode_backup(header: BackupHeader, chunks: Iterable[BackupChunk]) -> Generator[bytes, None, None]:
     """Yield the bytes of a backup file, one record at a time."""
-    beginning = FIRST_LINE + _framed(BackupRecord(header=header))
+    beginning = (DELTA_FIRST_LINE if header.since else FIRST_LINE) + _framed(BackupRecord(header=header))
     keys = 0
     digest = hashlib.sha256(beginning)
     yield beginning
@@ -76,8 +84,8 @@ class BackupFile:
 
     def __init__(self, file: BinaryIO) -> None:
         first = file.read(len(FIRST_LINE))
-        if first != FIRST_LINE:
-            if len(first) == len(FIRST_LINE) and first.startswith(FIRST_LINE[:-2]):
+        if first not in (FIRST_LINE, DELTA_FIRST_LINE):
+            if len(first) == len(FIRST_LINE) and first.startswith((FIRST_LINE[:-2], DELTA_FIRST_LINE[:-2])):
                 raise InvalidBackup(
                     "has a format that this release does not read; install the release that wrote it"
                 )

@@ -1,4 +1,4 @@
-"""Names, finds and prunes the backups in a directory or below a prefix, and opens a backup for reading.
+"""Names and prunes the backups in a directory or below a prefix, and opens a backup for reading.
 
 A name contains everything that these decisions need, so they need no key for decryption. A backup counts only
 once it has been read back, which an additional entry NAME.verified records. Other entries are never touched.
@@ -12,6 +12,7 @@ verified one therefore survives every interruption and every concurrent command.
 
 from __future__ import annotations
 
+import calendar
 import os
 import re
 import time
@@ -23,10 +24,11 @@ from typing import Any, NamedTuple
 from kvapi.v1.backup_pb2 import BackupHeader
 from kvcommon import backup_encryption
 from kvcommon.backup_encryption import as_file, decrypt
-from kvcommon.backup_format import BackupFile
-from kvcommon.backup_storage import Storage, StorageError, locate
+from kvcommon.backup_format import BackupFile, InvalidBackup
+from kvcommon.backup_storage import Storage
 
 VERIFIED = ".verified"
+_TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 _NAME = re.compile(r"\d{8}T\d{6}Z_(?P<origin>.+_[0-9a-f]{16})_(?P<number>\d+)_[0-9a-f]{8}\.kvb(\.age)?")
 
 
@@ -54,8 +56,10 @@ class BackupSeries:
     def new_name(self, header: BackupHeader, is_encrypted: bool) -> str:
         """Return a name that has never been used, and that sorts after those of the same generation."""
         number = 1 + max((entry.number for entry in self._own(header)), default=0)
-        taken = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(header.taken_ms / 1000))
-        return f"{taken}_{_origin(header)}_{number}_{os.urandom(4).hex()}.kvb{'.age' if is_encrypted else ''}"
+        taken = time.strftime(_TIME_FORMAT, time.gmtime(header.taken_ms / 1000))
+        return (
+            f"{taken}_{origin_of(header)}_{number}_{os.urandom(4).hex()}.kvb{'.age' if is_encrypted else ''}"
+        )
 
     def prune(self, header: BackupHeader, keep: int, exempt: str = "") -> list[str]:
         """Delete what precedes the last `keep` verified backups of a generation, and return its paths."""
@@ -70,44 +74,28 @@ class BackupSeries:
         return [self._storage.path_of(name) for name in surplus]
 
     def _own(self, header: BackupHeader) -> list[_Entry]:
-        return [entry for entry in self._entries if entry.origin == _origin(header)]
+        return [entry for entry in self._entries if entry.origin == origin_of(header)]
 
     def others(self, header: BackupHeader) -> list[str]:
         """Return the paths of the backups of other clusters and generations."""
-        return [self._storage.path_of(one.name) for one in self._entries if one.origin != _origin(header)]
+        return [self._storage.path_of(one.name) for one in self._entries if one.origin != origin_of(header)]
 
-    def newest(self) -> str:
-        """Return the name of the last verified backup. Refuse to choose between clusters or generations."""
-        by_origin = {entry.origin: entry.name for entry in self._entries if entry.is_verified}
-        place = self._storage.path_of("")
-        if not by_origin:
-            raise StorageError(
-                "NOT_FOUND", f"{place} has no verified backup", "check the path, or name a backup"
-            )
-        if len(by_origin) > 1:
-            paths = ", ".join(map(self._storage.path_of, by_origin.values()))
-            raise StorageError(
-                "USAGE",
-                f"{place} has backups of several clusters or generations, and the newest may be empty",
-                f"name one of the backups; the newest of each are {paths}",
-            )
-        return by_origin.popitem()[1]
+    def verified(self) -> Iterator[tuple[str, int, str]]:
+        """Yield the name, the time in Unix milliseconds and the origin of each verified backup, in order."""
+        for entry in self._entries:
+            if entry.is_verified:
+                taken = time.strptime(entry.name.partition("_")[0], _TIME_FORMAT)
+                yield entry.name, calendar.timegm(taken) * 1000, entry.origin
 
 
-def _origin(header: BackupHeader) -> str:
+def origin_of(header: BackupHeader) -> str:
+    """Return the part of a name that identifies the cluster and its generation."""
     return f"{header.cluster_id}_{header.generation:016x}"
 
 
 def mark_verified(storage: Storage, name: str) -> None:
     """Record that a backup has been read back, which makes it count as a backup."""
     storage.write(name + VERIFIED, [b"verified\n"])
-
-
-def find_backup(source: str) -> tuple[str, Generator[bytes, None, None]]:
-    """Return the path and the bytes of a file or object, or of the newest backup of a directory or prefix."""
-    storage, name = locate(source)
-    name = name or BackupSeries(storage).newest()
-    return storage.path_of(name), storage.read(name)
 
 
 @contextmanager
@@ -120,4 +108,8 @@ def open_backup(
         content: Iterator[bytes] = chain([first], parts)
         if first.startswith(backup_encryption.FIRST_LINE):
             content = stack.enter_context(closing(decrypt(content, identities, path)))
-        yield BackupFile(as_file(content))
+        try:
+            yield BackupFile(as_file(content))
+        except InvalidBackup as error:
+            error.path = error.path or path
+            raise

@@ -5,8 +5,10 @@ The settings and credentials of an object store come only from the environment. 
 
 from __future__ import annotations
 
+import copy
 import os
 import re
+import shutil
 from abc import ABC, abstractmethod
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
@@ -26,7 +28,7 @@ PART_SIZE_BYTES = 16 * 1024 * 1024
 PARTS_IN_FLIGHT_MAX = 2
 RETRY_TIMEOUT = timedelta(minutes=1)
 
-Reason = Literal["USAGE", "NOT_FOUND", "PERMISSION_DENIED", "WRONG_KEY", "IN_USE", "UNAVAILABLE"]
+Reason = Literal["USAGE", "NOT_FOUND", "PERMISSION_DENIED", "WRONG_KEY", "IN_USE", "UNAVAILABLE", "GAP"]
 
 _URL = re.compile(r"(?P<bucket>(?:s3|gs|az)://[\w.-]+)(?:/(?P<path>[^?#@%\\\x00-\x1f\x7f]*))?", re.ASCII)
 _UNFINISHED = re.compile(r"\d{8}T\d{6}Z_.*\.[0-9a-f]{8}\.part")
@@ -99,6 +101,18 @@ class Storage(ABC):
         """Return the names of the entries. They have no order, because some stores do not sort them."""
 
     @abstractmethod
+    def folders(self) -> set[str]:
+        """Return the names of the subdirectories, or of the prefixes one level below."""
+
+    @abstractmethod
+    def folder(self, name: str, create: bool = False) -> Storage:
+        """Return one of the `folders`. With `create`, it is new, and may be written afterwards."""
+
+    @abstractmethod
+    def delete_folder(self, name: str) -> None:
+        """Delete one of the `folders` with its entries."""
+
+    @abstractmethod
     def reserve(self, name: str) -> AbstractContextManager[None]:
         """Prepare to write `name`, or a generated name if it is empty. Refuse a conflicting writer."""
 
@@ -166,6 +180,18 @@ class Directory(Storage):
     def names(self) -> set[str]:
         return set(os.listdir(self._path))
 
+    def folders(self) -> set[str]:
+        return {name for name in self.names() if os.path.isdir(self.path_of(name))}
+
+    def folder(self, name: str, create: bool = False) -> Storage:
+        if create:
+            os.mkdir(self.path_of(name), 0o700)
+            portable.sync_directory(self._path)
+        return Directory(self.path_of(name))
+
+    def delete_folder(self, name: str) -> None:
+        shutil.rmtree(self.path_of(name))
+
     @contextmanager
     def reserve(self, name: str) -> Iterator[None]:
         with ExitStack() as stack:
@@ -212,6 +238,8 @@ class Bucket(Storage):
 
         _check_environment()
         self._url = url
+        self._folder = ""
+        """The part of `_url` below the prefix of `_store`. The folders share the store's connections."""
         with self._errors("open", ""):
             self._store = from_url(url, retry_config={"retry_timeout": RETRY_TIMEOUT})
 
@@ -220,7 +248,24 @@ class Bucket(Storage):
 
     def names(self) -> set[str]:
         with self._errors("list", ""):
-            return {entry["path"] for entry in self._store.list_with_delimiter()["objects"]}
+            objects = self._store.list_with_delimiter(self._folder or None)["objects"]
+        return {entry["path"].removeprefix(self._folder) for entry in objects}
+
+    def folders(self) -> set[str]:
+        with self._errors("list", ""):
+            prefixes = self._store.list_with_delimiter(self._folder or None)["common_prefixes"]
+        return {prefix.removeprefix(self._folder) for prefix in prefixes}
+
+    def folder(self, name: str, create: bool = False) -> Bucket:
+        inside = copy.copy(self)
+        inside._url = self.path_of(name)
+        inside._folder = f"{self._folder}{name}/"
+        return inside
+
+    def delete_folder(self, name: str) -> None:
+        paths = [f"{self._folder}{name}/{entry}" for entry in self.folder(name).names()]
+        with self._errors("delete", name):
+            self._store.delete(paths)
 
     @contextmanager
     def reserve(self, name: str) -> Iterator[None]:
@@ -231,7 +276,7 @@ class Bucket(Storage):
         from obstore.exceptions import AlreadyExistsError
 
         with self._errors("list", name):
-            below = self._store.list_with_delimiter(name)
+            below = self._store.list_with_delimiter(self._folder + name)
         if below["objects"] or below["common_prefixes"]:  # A restore from the prefix would miss this backup.
             raise StorageError("USAGE", f"{self.path_of(name)} is a prefix", "end the URL with a slash")
         taken = StorageError(
@@ -242,12 +287,12 @@ class Bucket(Storage):
         claim = f"{name}.reserved"
         with self._errors("write", name):
             try:
-                self._store.put(claim, b"", mode="create")
+                self._store.put(self._folder + claim, b"", mode="create")
             except AlreadyExistsError:
                 raise taken from None
         try:
             with self._errors("read", name), suppress(FileNotFoundError):
-                self._store.head(name)
+                self._store.head(self._folder + name)
                 raise taken
             yield
         finally:
@@ -257,7 +302,10 @@ class Bucket(Storage):
     def write(self, name: str, parts: Iterable[bytes]) -> None:
         with self._errors("write", name):
             self._store.put(
-                name, iter(parts), chunk_size=PART_SIZE_BYTES, max_concurrency=PARTS_IN_FLIGHT_MAX
+                self._folder + name,
+                iter(parts),
+                chunk_size=PART_SIZE_BYTES,
+                max_concurrency=PARTS_IN_FLIGHT_MAX,
             )
 
     @contextmanager
@@ -275,16 +323,18 @@ class Bucket(Storage):
     def read(self, name: str) -> Generator[bytes, None, None]:
         # obstore's own reader would continue with the new version if the object were replaced.
         with self._errors("read", name):
-            found = self._store.head(name)
+            found = self._store.head(self._folder + name)
             for start in range(0, found["size"], PART_SIZE_BYTES):
                 span = (start, min(start + PART_SIZE_BYTES, found["size"]))
                 yield bytes(
-                    self._store.get(name, options={"range": span, "if_match": found["e_tag"]}).bytes()
+                    self._store.get(
+                        self._folder + name, options={"range": span, "if_match": found["e_tag"]}
+                    ).bytes()
                 )
 
     def delete(self, name: str) -> None:
         with self._errors("delete", name), suppress(FileNotFoundError):
-            self._store.delete(name)
+            self._store.delete(self._folder + name)
 
     @contextmanager
     def _errors(self, action: str, name: str) -> Iterator[None]:

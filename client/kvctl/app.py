@@ -42,6 +42,7 @@ COMMANDS = {
     "status": "status",
     **dict.fromkeys(("locate", "liveness", "topology", "transfer-leader", "superseded", "events"), "inspect"),
     "backup": "backup",
+    "restore": "restore",
     "stats": "stats",
     "top": "top",
     "health": "health",

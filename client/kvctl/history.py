@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvapi.v1 import observability_pb2 as pb
 from kvcommon.history import merge_episodes, merge_intervals
+from kvcommon.times import time_text
 from kvctl.cli.errors import CliError
-from kvctl.cli.format import enum_name, time_text
+from kvctl.cli.format import enum_name
 from kvctl.cli.time_args import Bounds
 
 if TYPE_CHECKING:

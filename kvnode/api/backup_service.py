@@ -46,6 +46,8 @@ class BackupService(backup_pb2_grpc.BackupServicer):
     ) -> backup_pb2.RecordBackupResponse:
         """Store the time of a verified backup in the cluster map."""
         # Only the known fields are copied, so that a client cannot send arbitrary data to the leader.
-        known = backup_pb2.RecordBackupRequest(generation=request.generation, taken_ms=request.taken_ms)
+        known = backup_pb2.RecordBackupRequest(
+            generation=request.generation, taken_ms=request.taken_ms, continuous=request.continuous
+        )
         await await_or_abort(context, self._changes.request(members_pb2.ChangeRequest(backup=known)))
         return backup_pb2.RecordBackupResponse()

@@ -14,6 +14,7 @@ from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.api.admission import AdmissionController, Admitted, no_memory_for_request
 from kvnode.api.batch import Batch
+from kvnode.api.deletion_log import DeletionLog
 from kvnode.api.lease_handlers import LeaseHandlers
 from kvnode.api.methods import KvRequest, Method, may_write
 from kvnode.api.validation import kv, lease, txn
@@ -75,8 +76,10 @@ class KvService:
         instrumentation: RpcInstrumentation,
         admission: AdmissionController,
         keyspaces: Callable[[KeyspaceRequest, RequestContext], Operation[bytes]],
+        deletions: DeletionLog,
     ) -> None:
         self._keyspaces = keyspaces
+        self.deletions = deletions
         self.services = services
         self.instrumentation = instrumentation
         self.admission = admission
@@ -438,8 +441,14 @@ class _Request(Expiring):
         if claim is not None:
             claim.set(len(response))
             self._call.release_when_sent(claim)
-        if not self._context.hops and self._request is not None:
-            self._service.services.activity.on_response(self._request, response, self._context.user)
+        request = self._request
+        if not self._context.hops and request is not None:
+            user = self._context.user
+            self._service.services.activity.on_response(request, response, user)
+            if isinstance(request, DeletePrefixRequest):
+                self._service.deletions.on_page(request, response, user, self._call.peer)
+            elif isinstance(request, KeyspaceRequest) and (request.delete_range or request.txn) is not None:
+                self._service.deletions.on_keyspace_write(request, response, user, self._call.peer)
 
     def _wait_for_room(self, admitted: Admitted, size_bytes: int) -> None:
         assert admitted.claim is not None

@@ -16,6 +16,7 @@ from kvnode.membership.split_restore import SplitRestoreDetector
 from kvnode.peer.scrubber import Scrubber
 from kvnode.peer.snapshot_progress import SnapshotProgress
 from kvnode.protocol.failure_detection import FailureDetector
+from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.routing.responses import ROLES
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.compaction import Compaction
@@ -40,6 +41,7 @@ class StatusHandlers:
     loop: asyncio.AbstractEventLoop
     own_member: Callable[[], cluster_pb2.Member]
     shard_map: ShardMap
+    cluster_map: Callable[[], ClusterMap]
     detector: FailureDetector
     gossiped_record: Callable[[NodeName], gossip_pb2.MemberRecord | None]
     driver: Driver
@@ -120,6 +122,8 @@ class StatusHandlers:
             out_of_space=self.driver.out_of_space,
             transport=self.transport_name,
             damaged_shards=self.scrubber.corrupt_shards,
+            last_backup_s=self.cluster_map().last_backup_s,
+            last_cut_s=self.cluster_map().last_cut_s,
             restoring=self.shard_map.is_restoring,
             split_restore=self.split_restore.problem,
             certificate_expires_s=int(min(certificate.expires for certificate in tls.path) - now)

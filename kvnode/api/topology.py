@@ -75,6 +75,7 @@ class TopologyHandlers:
             hosts=sum(member.plan == HOLDS for member in cluster_map.members),
             split_target=cluster_map.split.shards,
             earlier_shards=[split.shards_before for split in cluster_map.splits],
+            generation=cluster_map.history,
         )
         for shard, replicas in enumerate(shard_map.replicas):
             replica = self.replicas.get(shard)

@@ -31,7 +31,7 @@ from kvnode.backup.participant import (
 )
 from kvnode.backup.shard_snapshot import commit_of
 from kvnode.codec.messages import DecideResponse
-from kvnode.errors import InvalidRequest, KvnodeError, NoSpace, Unavailable
+from kvnode.errors import ChangeRefused, Compacted, InvalidRequest, KvnodeError, NoSpace, Unavailable
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.placement.cluster_map import REMOVE, ClusterMap
@@ -46,6 +46,7 @@ from kvnode.types import Hlc, NodeName, Seconds, Shard, Txn
 
 IDLE_MAX: Seconds = 300.0
 READ_TIMEOUT: Seconds = 10.0
+CONTINUOUS_CLUSTER_VERSION_MIN = 5
 
 
 def header_of(cluster_id: str, cluster_map: ClusterMap, hlc: Hlc, taken_ms: int) -> backup_pb2.BackupHeader:
@@ -117,12 +118,7 @@ class BackupCoordinator(Subsystem):
         """Make one attempt to snapshot all shards. Raises `Unavailable` if a retry may succeed."""
         self.proposer.check_serving()
         self.proposer.check_no_split_restore()
-        if request.hold_ms > HOLD_MS_MAX:
-            raise InvalidRequest("hold_ms", f"is {request.hold_ms}, must be at most {HOLD_MS_MAX}")
-        if len(request.prefix) > rules.KEY_SIZE_BYTES_MAX:
-            raise InvalidRequest(
-                "prefix", f"is longer than the maximum key size of {rules.KEY_SIZE_BYTES_MAX} bytes"
-            )
+        self._check(request)
         backup_id = self.secrets.getrandbits(64)
         me = self.me
         members = [
@@ -140,7 +136,11 @@ class BackupCoordinator(Subsystem):
                 self._call(
                     name,
                     backup_peer_pb2.ResumeCommitsRequest(
-                        backup_id=backup_id, prefix=request.prefix, unresolved=unresolved
+                        backup_id=backup_id,
+                        prefix=request.prefix,
+                        unresolved=unresolved,
+                        since=request.since,
+                        shards=shards,
                     ),
                 )
                 for name in names
@@ -149,6 +149,7 @@ class BackupCoordinator(Subsystem):
             commits = await self._commits_to_apply(
                 (vote for shard, name in leaders.items() for vote in responses[name].votes[shard].votes),
                 (commit for response in responses.values() for commit in response.commits),
+                request.continuous,
             )
             if shards != len(self.cluster_map().shards):  # The leaders may not have covered all keys.
                 raise Unavailable("the shards were split while the backup began; retry the backup")
@@ -159,6 +160,11 @@ class BackupCoordinator(Subsystem):
         hlc = max(self.hlc_now(), *(response.message.sent_at for response in responses.values()))
         header = header_of(self.cluster_id, self.cluster_map(), hlc, self.wall_ms())
         header.cut.extend(responses[leaders[shard]].applied[shard] for shard in sorted(leaders))
+        if request.continuous:
+            header.since.extend(request.since)
+            header.lease_times_ms.extend(
+                responses[leaders[shard]].lease_times_ms[shard] for shard in sorted(leaders)
+            )
         header.sequence_offset = max(response.sequence_offset for response in responses.values())
         header.pending_eventual = sum(response.pending_eventual for response in responses.values())
         self._running[backup_id] = _Backup(_caller(), leaders, commits, self.loop.time(), self.loop.time())
@@ -166,10 +172,32 @@ class BackupCoordinator(Subsystem):
             backup=backup_id, header=header, held_us=max(response.held_us for response in responses.values())
         )
 
+    def _check(self, request: backup_pb2.BeginBackupRequest) -> None:
+        cluster_map = self.cluster_map()
+        if request.hold_ms > HOLD_MS_MAX:
+            raise InvalidRequest("hold_ms", f"is {request.hold_ms}, must be at most {HOLD_MS_MAX}")
+        if len(request.prefix) > rules.KEY_SIZE_BYTES_MAX:
+            raise InvalidRequest(
+                "prefix", f"is longer than the maximum key size of {rules.KEY_SIZE_BYTES_MAX} bytes"
+            )
+        if request.prefix if request.continuous else request.since:
+            raise InvalidRequest("continuous", "is required with since, and is not allowed with a prefix")
+        if request.continuous and cluster_map.level < CONTINUOUS_CLUSTER_VERSION_MIN:
+            raise ChangeRefused(
+                f"a continuous backup needs cluster version {CONTINUOUS_CLUSTER_VERSION_MIN}, but the "
+                f"cluster has version {cluster_map.level}: upgrade all nodes, and run "
+                "kvctl node finish-upgrade"
+            )
+        if request.since and request.since_generation != cluster_map.history:
+            raise Compacted("the last cut is of another cluster, or from before a restore or a recovery")
+        if request.since and len(cluster_map.shards) % len(request.since):
+            raise Unavailable(f"{self.me} does not know the shards of the last cut yet; retry the backup")
+
     async def _commits_to_apply(
         self,
         votes: Iterable[backup_peer_pb2.SnapshotVote],
         applied: Iterable[backup_peer_pb2.CommittedTransaction],
+        is_continuous: bool,
     ) -> list[backup_peer_pb2.CommittedTransaction]:
         """Return the commit of each transaction that has a vote in a snapshot and belongs in the backup.
 
@@ -180,7 +208,7 @@ class BackupCoordinator(Subsystem):
             found.setdefault(Txn(vote.transaction.start, vote.transaction.id), []).append(vote)
         known = {Txn(commit.transaction.start, commit.transaction.id): commit for commit in applied}
         complete = {
-            txn: self._outcome_of(txn, own[0].anchor, succeeded)
+            txn: self._outcome_of(txn, own[0].anchor, succeeded, is_continuous)
             for txn, own in found.items()
             if (succeeded := branch_of_votes([vote.matched for vote in own], own[0].participants)) is not None
         }
@@ -188,10 +216,12 @@ class BackupCoordinator(Subsystem):
         late = [commit_of(txn, end) for txn, end in zip(complete, outcomes, strict=True) if end.committed]
         return [known[txn] for txn in found if txn in known] + late
 
-    async def _outcome_of(self, txn: Txn, anchor: Shard, succeeded: bool) -> TxnOutcome:
+    async def _outcome_of(self, txn: Txn, anchor: Shard, succeeded: bool, is_continuous: bool) -> TxnOutcome:
         try:
             decision = await self.decision_of(txn, anchor)
         except NoSpace:
+            if is_continuous:  # An abort changes no key, so no later delta would undo the assumed commit.
+                raise
             # A full disk must not prevent a backup. After a crash at this moment, a push would commit too.
             return TxnOutcome(True, succeeded, self.hlc_now())
         if decision.state == FAILED:

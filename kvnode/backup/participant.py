@@ -12,8 +12,9 @@ from typing import Any, NamedTuple
 
 from kvapi.v1 import backup_pb2, backup_peer_pb2
 from kvnode import limits, rules
+from kvnode.backup.shard_delta import ShardDelta, has_changes_since
 from kvnode.backup.shard_snapshot import ShardSnapshot, append_slice, commits_of, name_of, votes_of
-from kvnode.errors import Corrupt, InvalidRequest, NoLeader, Unavailable
+from kvnode.errors import Compacted, Corrupt, InvalidRequest, NoLeader, Unavailable
 from kvnode.protocol.raft import leader
 from kvnode.routing.proposer import Proposer
 from kvnode.runtime.driver import Driver
@@ -26,8 +27,9 @@ from kvnode.shard.replica import Replica
 from kvnode.storage.memtable import Table
 from kvnode.types import Index, NodeName, Seconds, Shard, Term, Txn
 
-HOLD_MS_DEFAULT = 50
-HOLD_MS_MAX = 300
+HOLD_MS_DEFAULT = 300
+"""A pause ends after one round trip. It lasts this long only if a leader or the coordinator fails."""
+HOLD_MS_MAX = 1_000
 BACKUPS_MAX = 4
 """The limit on concurrent backups. Each pins a copy of the memtables and the store's old pages."""
 SNAPSHOT_TTL: Seconds = 60.0
@@ -173,10 +175,8 @@ class BackupParticipant:
         readers = {}
         unresolved = {Txn(name.start, name.id) for name in request.unresolved}
         for replica in pause.terms:
-            prefix = request.prefix[: rules.KEY_SIZE_BYTES_MAX + 1]
-            readers[replica.shard] = _ShardReader(
-                ShardSnapshot(replica.machine, self.tables[replica.shard], prefix)
-            )
+            readers[replica.shard] = _ShardReader(self._snapshot(replica, request))
+            response.lease_times_ms[replica.shard] = replica.machine.expiry.lease_time_ms
             response.applied[replica.shard] = replica.applied
             response.sequence_offset = max(response.sequence_offset, replica.machine.sequences.offset)
             response.commits.extend(commits_of(replica.machine, unresolved))
@@ -187,6 +187,21 @@ class BackupParticipant:
         self._backups[request.backup_id] = _Backup(readers, expires_at=now + SNAPSHOT_TTL, client_seen_at=now)
         await self._confirm(pause.terms)
         return response
+
+    def _snapshot(self, replica: Replica, request: backup_peer_pb2.ResumeCommitsRequest) -> ShardSnapshot:
+        shard = replica.shard
+        table = self.tables[shard]
+        if not request.since:
+            return ShardSnapshot(replica.machine, table, request.prefix[: rules.KEY_SIZE_BYTES_MAX + 1])
+        since = request.since[shard % len(request.since)]  # A child continues the positions of its parent.
+        if not has_changes_since(replica.machine, since):
+            raise Compacted(
+                f"{self.me} no longer knows which keys of shard {shard} have changed since the last cut, "
+                "because it was restarted or because too many have changed",
+                shard=shard,
+            )
+        was_split = request.shards != len(request.since)
+        return ShardDelta(replica.machine, table, since, shard, request.shards if was_split else 0)
 
     async def _confirm(self, terms: Mapping[Replica, Term]) -> None:
         """Confirm leadership with a quorum, which proves that there was no other leader during the pause."""

@@ -93,11 +93,13 @@ class ShardSnapshot:
         }
         self._removed_ranges = KeyRanges()
         self._removed_leases: dict[int, Interval] = {}
+        self._removal_bounds = KeyRanges()
+        """These ranges contain every removed key."""
         for keyspace in keyspaces:
             self._add_removed_keys(keyspace)
         self._position = DATA + prefix
         self._end = successor(self._position) or b""
-        self._rows = table.view(self._position, self._end)
+        self._view = table.view()
         self._tree = table.newest_tree()
         self.missing = 0 if prefix else state.rows.keys
         """The number of keys not read yet. If it is not 0 at the end, the store has lost rows."""
@@ -112,11 +114,14 @@ class ShardSnapshot:
         deletion = keyspace.deletion
         if keyspace.info.state == DROPPING:
             self._removed_ranges.add(keyspace.prefix + b"\0", keyspace.end)
+            self._removal_bounds.add(keyspace.prefix + b"\0", keyspace.end)
         elif deletion is not None and deletion.lease:
+            self._removal_bounds.add(deletion.start, deletion.end)
             self._removed_leases[deletion.lease] = Interval(deletion.start, deletion.end)
         elif deletion is not None:
             for left in deletion.ranges:
                 self._removed_ranges.add(left.start, left.end)
+                self._removal_bounds.add(left.start, left.end)
 
     def next_rows(self, slices: int, size_bytes: int) -> Span:
         """Return the stored rows of the next slices, up to about `size_bytes`."""
@@ -139,6 +144,7 @@ class ShardSnapshot:
             if version.value is not None and self._is_removed(key[1:], version):
                 self._count(1)
             elif version.value is not None:
+                self._count(1)
                 keys.append(key[1:])
                 versions.append(version)
             if count % SLICE_ROWS == 0 or size >= SLICE_SIZE_BYTES:
@@ -169,9 +175,8 @@ class ShardSnapshot:
         within = self._removed_leases.get(version.lease)
         return self._removed_ranges.holds(key) or (within is not None and within.holds(key))
 
-    def _versions_with_commits(
-        self, commits: Iterable[CommittedTransaction]
-    ) -> Iterable[tuple[bytes, Version]]:
+    def _staged_versions(self, commits: Iterable[CommittedTransaction]) -> dict[bytes, Version]:
+        """Return the rows that the commits write, and add the keys that they create to `missing`."""
         written: dict[bytes, Version] = {}
         for commit in commits:
             txn = Txn(commit.transaction.start, commit.transaction.id)
@@ -182,6 +187,12 @@ class ShardSnapshot:
                     self._count(
                         (effect.old is not None and effect.old.value is not None) - (effect.value is not None)
                     )
+        return written
+
+    def _versions_with_commits(
+        self, commits: Iterable[CommittedTransaction]
+    ) -> Iterable[tuple[bytes, Version]]:
+        written = self._staged_versions(commits)
         if not written:
             return self._stored_versions(written)
         return heapq.merge(
@@ -189,7 +200,7 @@ class ShardSnapshot:
         )
 
     def _stored_versions(self, replaced: dict[bytes, Version]) -> Iterator[tuple[bytes, Version]]:
-        for key, row in self._rows:
+        for key, row in self._view.scan(DATA + self._prefix, self._end):
             if key not in replaced:
                 yield key, decode_version(row)
 
@@ -200,7 +211,6 @@ class ShardSnapshot:
     def _chunk(self, keys: list[bytes], versions: list[Version]) -> BackupChunk:
         if not keys:
             return BackupChunk()
-        self._count(len(keys))
         return BackupChunk(
             keys=keys,
             values=[version.value or b"" for version in versions],

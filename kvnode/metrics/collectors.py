@@ -31,6 +31,7 @@ from kvnode.peer.snapshots import Snapshots
 from kvnode.protocol.clock import HybridLogicalClock, physical_ms
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.failure_detection.degradation import Cause, delay_in
+from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.routing.router import Router
 from kvnode.runtime.catch_up import CatchUp
 from kvnode.runtime.driver import Driver
@@ -331,10 +332,13 @@ def collect_scrubber(scrubber: Scrubber) -> Iterator[Sample]:
     yield Sample(families.REPAIRS, (), scrubber.repaired)
 
 
-def collect_backups(participant: BackupParticipant, last_backup_s: Callable[[], int]) -> Iterator[Sample]:
-    """Yield the number of backups that read from this node, and the time of the cluster's last backup."""
+def collect_backups(
+    participant: BackupParticipant, cluster_map: Callable[[], ClusterMap]
+) -> Iterator[Sample]:
+    """Yield the number of backups that read from this node, and the times of the last backup and cut."""
     yield Sample(families.BACKUPS_IN_PROGRESS, (), len(participant))
-    yield Sample(families.LAST_BACKUP, (), last_backup_s())
+    yield Sample(families.LAST_BACKUP, (), cluster_map().last_backup_s)
+    yield Sample(families.LAST_CUT, (), cluster_map().last_cut_s)
 
 
 def collect_process(loop_lag: LoopLag, gc_pauses: GcPauses) -> Iterator[Sample]:

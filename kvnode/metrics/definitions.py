@@ -330,6 +330,10 @@ LAST_BACKUP = _gauge(
     "kvnode_last_backup_timestamp_seconds",
     "Unix time of the cluster's latest backup that kvctl has stored and verified, or 0 if there is none.",
 )
+LAST_CUT = _gauge(
+    "kvnode_last_cut_timestamp_seconds",
+    "Unix time of the latest restorable cut of a continuous backup, or 0. It is reported once a minute.",
+)
 FLUSH = _histogram("kvnode_flush_duration_seconds", "Time to flush the memtables to the store.")
 
 _section("Process")

@@ -13,6 +13,7 @@ import os
 import pwd
 import re
 import sys
+import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NoReturn
@@ -79,6 +80,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             return restore(
                 config,
                 options.file,
+                options.at,
                 options.identity,
                 options.allow_underreplicated,
                 options.trust_users,
@@ -189,6 +191,12 @@ def build_parser() -> argparse.ArgumentParser:
             "s3://bucket/prefix/ means its newest verified backup"
         ),
     )
+    restore.add_argument(
+        "--at",
+        type=_time_ms,
+        metavar="TIME",
+        help="restore the last cut up to this time, such as 15m (ago), 14:30 or 2026-03-01T14:30:00Z",
+    )
     restore.add_argument("--identity", metavar="FILE", help="decrypt with the private key of age in FILE")
     restore.add_argument(
         "--allow-underreplicated",
@@ -253,6 +261,14 @@ def build_parser() -> argparse.ArgumentParser:
     _add_output(doctor, "table")
     commands.add_parser("version", help="print the version")
     return parser
+
+
+def _time_ms(text: str) -> int:
+    from kvcommon.times import TIME_FORMS, time_ms_of
+
+    if (time_ms := time_ms_of(text, time.time())) is None:
+        raise argparse.ArgumentTypeError(f"expected {TIME_FORMS}, such as 15m, but got {text!r}")
+    return time_ms
 
 
 def _add_confirmation(command: argparse.ArgumentParser, report: str) -> None:

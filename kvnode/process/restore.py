@@ -16,9 +16,10 @@ from pathlib import Path
 
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
 from kvcommon.backup_encryption import read_identities
-from kvcommon.backup_format import BackupFile, InvalidBackup, encode_backup
-from kvcommon.backup_series import find_backup, open_backup
-from kvcommon.backup_storage import StorageError, read_parts
+from kvcommon.backup_format import InvalidBackup, encode_backup
+from kvcommon.backup_merge import Backup, open_source
+from kvcommon.backup_storage import StorageError
+from kvcommon.times import time_text
 from kvnode.backup import restore as restoring
 from kvnode.backup.salvage import Salvage, SurvivingDataDir, guess_sides
 from kvnode.cluster_version import UPGRADE_GUIDE
@@ -58,6 +59,7 @@ FindPeers = Callable[[Config], list[str]]
 def restore(
     config: Config,
     file: str,
+    at_ms: int | None,
     identity: str | None,
     allow_underreplicated: bool,
     trust_users: bool,
@@ -68,6 +70,7 @@ def restore(
     Args:
         config: The configuration of this node.
         file: The path or URL of a backup, a directory or a prefix, or "-" for standard input.
+        at_ms: The time in Unix milliseconds whose last cut is restored, or None for the newest cut.
         identity: The file with the private key of an encrypted backup.
         allow_underreplicated: Accept writes before the other nodes have their replicas.
         trust_users: Do not suspend the restored users.
@@ -79,11 +82,15 @@ def restore(
         print(f"Nothing to do: {reason}.")
         return OK
     started = time.monotonic()
-    path = "the input"
     try:
-        identities = read_identities(identity)
-        path, parts = (path, read_parts(sys.stdin.buffer)) if file == "-" else find_backup(file)
-        with open_backup(path, parts, identities) as backup:
+        progress = _ProgressLine()
+        source = sys.stdin.buffer if file == "-" else file
+        with open_source(
+            source,
+            read_identities(identity),
+            at_ms,
+            lambda done, total: progress.show(f"{done:,} of {total:,} deltas"),
+        ) as (path, backup):
             now_ms = time.time_ns() // 1_000_000
             header = backup.header
             restoring.check(config, header)
@@ -93,7 +100,7 @@ def restore(
             )
             keyspaces = _restore(config, backup, cluster_map, now_ms)
     except InvalidBackup as bad:
-        return fail(f"{path} {bad}. Nothing was restored", UNUSABLE_DATA)
+        return fail(f"{bad.path} {bad}. Nothing was restored", UNUSABLE_DATA)
     except StorageError as error:
         code = FAILED if error.reason == "UNAVAILABLE" else UNUSABLE_CONFIG
         return fail(f"{error.message}. Nothing was restored: {error.hint}", code)
@@ -102,7 +109,8 @@ def restore(
     except EXPECTED_ERRORS as error:
         return fail(f"{error}. Nothing was restored", exit_code(error))
     if path != file and file != "-":
-        print(f"The newest verified backup is {path}.")
+        chosen = "newest verified backup" if at_ms is None else f"last cut up to {time_text(at_ms)}"
+        print(f"The {chosen} is {path}.")
     taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(header.taken_ms / 1000))
     print(
         f"Restored {backup.keys:,} keys of {header.cluster_id}, as of {taken}, in "
@@ -186,7 +194,7 @@ def _next_steps(config: Config, header: BackupHeader, cluster_map: ClusterMap, n
         )
 
 
-def _restore(config: Config, backup: BackupFile, cluster_map: ClusterMap, now_ms: int) -> list[KeyspaceInfo]:
+def _restore(config: Config, backup: Backup, cluster_map: ClusterMap, now_ms: int) -> list[KeyspaceInfo]:
     directory = Path(config.node.data_dir)
     with ExitStack() as stack:
         stack.callback(os.close, lock_data_dir(directory))
@@ -272,14 +280,24 @@ def _show_entry(shard: Shard, index: Index) -> None:
     print(f"\r{text}\x1b[K", end="", file=sys.stderr, flush=True)
 
 
+class _ProgressLine:
+    """Shows progress on a terminal. Without one, it prints an occasional line."""
+
+    def __init__(self) -> None:
+        self._is_terminal = sys.stderr.isatty()
+        self._shown_at = time.monotonic()
+
+    def show(self, text: str) -> None:
+        if self._is_terminal or time.monotonic() >= self._shown_at + PROGRESS_LOG_INTERVAL_S:
+            self._shown_at = time.monotonic()
+            print(f"{text} …", end="\x1b[K\r" if self._is_terminal else "\n", file=sys.stderr)
+
+
 def _with_progress(chunks: Iterable[BackupChunk]) -> Iterator[BackupChunk]:
-    """Yield the chunks, and show the number of keys so far. Without a terminal, print an occasional line."""
+    """Yield the chunks, and show the number of keys so far."""
     keys = 0
-    is_terminal = sys.stderr.isatty()
-    shown_at = time.monotonic()
+    progress = _ProgressLine()
     for chunk in chunks:
         keys += len(chunk.keys)
-        if is_terminal or time.monotonic() >= shown_at + PROGRESS_LOG_INTERVAL_S:
-            shown_at = time.monotonic()
-            print(f"{keys:,} keys …", end="\r" if is_terminal else "\n", file=sys.stderr)
+        progress.show(f"{keys:,} keys")
         yield chunk

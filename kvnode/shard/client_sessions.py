@@ -34,7 +34,6 @@ from kvnode.errors import (
     OutcomeUnknown,
     SessionExpired,
 )
-from kvnode.memory_budget import fair_share
 from kvnode.shard.placement import Table
 from kvnode.shard.row_layout import CLIENT, RESPONSE
 from kvnode.types import Hlc, Index, Value
@@ -404,20 +403,21 @@ class ClientSessions:
     def newest_rows(self, size_bytes_max: int) -> list[tuple[bytes, bytes | None]]:
         """Return the rows of a copy from which idle sessions are evicted until it has this size.
 
-        The users share the size fairly. This object does not change. Raises `CorruptRow`.
+        The users get equal shares, and leave what they do not need to the larger ones.
+        This object does not change. Raises `CorruptRow`.
         """
-        users = [self._users[number] for number in sorted(self._users)]
-        share = fair_share([user.memory_bytes + user.large_bytes for user in users], size_bytes_max)
         rows: list[tuple[bytes, bytes | None]] = []
-        for user in users:
+        users = sorted(self._users.values(), key=_by_size)
+        for done, user in enumerate(users):
             horizon = user.horizon
-            left = share
+            left = size_bytes_max // (len(users) - done)
             for name, session in reversed(list(user.sessions.items())):
                 size_bytes = rules.SESSION_MEMORY_BYTES + session.size_bytes
                 if size_bytes > left:
                     horizon = max(horizon, session.active_at)
                     continue
                 left -= size_bytes
+                size_bytes_max -= size_bytes
                 rows.append((CLIENT + name, _encode(session)))
                 for sequence, result in session.results.items():
                     if isinstance(result, _LargeResponse):

@@ -19,6 +19,7 @@ from librt.strings import BytesWriter, read_f64_le, write_f64_le
 from kvcommon.hashing import shard_of
 from kvnode.codec.protobuf import UNLIMITED, Reader, UnusualEncoding, varint
 from kvnode.protocol.eventual.conflict import Superseded
+from kvnode.shard.changed_keys import ChangedKeys
 from kvnode.shard.version import Version, decode_version, row_of
 from kvnode.types import Index
 
@@ -116,6 +117,8 @@ class EventBuffer:
         self._unjoined_bytes = 0
         """The number and the packed size of the events at the end that `_join` has not seen."""
         self.floor: Index = 0
+        self.evicted = ChangedKeys(0)
+        """The keys of the events before `floor`."""
         self.size_bytes = 0
         self.source = Source(0)
         """The source that `add` attaches to new events."""
@@ -130,6 +133,7 @@ class EventBuffer:
         """Drop all events, because the state has jumped to index `applied`."""
         self._drop(len(self.keys))
         self.floor = applied
+        self.evicted = ChangedKeys(applied)
         self.size_bytes = 0
         self._last = 0
 
@@ -158,6 +162,7 @@ class EventBuffer:
         for part in parts:
             part.evict(UNLIMITED, self.floor)
             part.floor = self.floor
+            part.evicted = self.evicted.copy()
             part._commit_ends = self._commit_ends.copy()
             part._commit_votes = self._commit_votes.copy()
 
@@ -170,6 +175,7 @@ class EventBuffer:
         self._commit_ends = other._commit_ends
         self._commit_votes = other._commit_votes
         self.floor = other.floor
+        self.evicted = other.evicted
         self.size_bytes = other.size_bytes
 
     def export(self, up_to: Index, size_bytes_max: int) -> bytes:
@@ -209,7 +215,7 @@ class EventBuffer:
         time = BytesWriter()
         write_f64_le(time, self.now)  # The sender's clock means nothing here.
         applied_at = time.getvalue()
-        self.floor = reader.uint64()
+        self.reset(reader.uint64())
         for _ in range(reader.uint64()):
             self._commit_ends.append(_read_position(reader))
             self._commit_votes.append(reader.uint64())
@@ -339,6 +345,7 @@ class EventBuffer:
         Entries above `up_to` are kept.
         """
         freed = count = 0
+        indexes: list[Index] = []
         for position in self.positions:
             place = position >> ORDINAL_BITS
             if place > self.floor and (freed >= size_bytes or place > up_to):
@@ -346,6 +353,8 @@ class EventBuffer:
             self.floor = place
             freed += EVENT_OVERHEAD_BYTES + len(self.keys[count]) + self._packed_bytes(count)
             count += 1
+            indexes.append(place)
+        self.evicted.add(indexes, self.keys[:count])
         self._drop(count)
         self.size_bytes -= freed
         return freed

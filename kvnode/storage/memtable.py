@@ -14,7 +14,7 @@ Invariants:
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
@@ -193,13 +193,9 @@ class Table:
             total += added
         return total
 
-    def view(self, start: bytes, end: bytes) -> Iterator[Row]:
-        """Iterate over a point-in-time view of [start, end), unaffected by later writes and flushes.
-
-        This copies the memtables immediately, and sorts the copy when the first row is requested.
-        """
-        changes = {**(self._frozen or {}), **self._memory}
-        return _iterate_view(changes, self._store.scan(self._shard, start, end), start, end)
+    def view(self) -> TableView:
+        """Return a view that later writes and flushes do not affect. This copies the memtables."""
+        return TableView({**(self._frozen or {}), **self._memory}, self._store.view(self._shard))
 
     def newest_tree(self) -> Tree:
         """Return the `Span.tree` for a view that has just been taken."""
@@ -252,10 +248,27 @@ class Table:
         return len(self._memory)
 
 
-def _iterate_view(
-    changes: dict[bytes, bytes | None], rows: Iterator[Row], start: bytes, end: bytes
-) -> Iterator[Row]:
-    yield from _overlay(changes, sorted(changes), rows, start, end, False)
+class TableView:
+    """A point-in-time view of a `Table`. The store cannot reuse its old pages while this object exists."""
+
+    def __init__(
+        self, changes: dict[bytes, bytes | None], scan_store: Callable[[bytes, bytes], Iterator[Row]]
+    ) -> None:
+        self._changes = changes
+        self._scan_store = scan_store
+        self._keys = _Keys(list(changes))
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the key's value, or None."""
+        if key in self._changes:
+            return self._changes[key]
+        for _, value in self._scan_store(key, key + b"\0"):
+            return value
+        return None
+
+    def scan(self, start: bytes, end: bytes) -> Iterator[Row]:
+        """Iterate over the rows in [start, end) in byte order."""
+        return _overlay(self._changes, self._keys.ordered(), self._scan_store(start, end), start, end, False)
 
 
 def _overlay(

@@ -124,6 +124,9 @@ class Store(Protocol):
         An `end` of None means the end of the shard.
         """
 
+    def view(self, shard: Shard) -> Callable[[bytes, bytes], Iterator[Row]]:
+        """Return a function that scans [start, end) of the shard as it is now, any number of times."""
+
     def count(self, shard: Shard, start: bytes, end: bytes | None, rows_max: int) -> tuple[int, bytes | None]:
         """Count up to `rows_max` rows of [start, end). Return the count and the next key, if there is one.
 
@@ -318,6 +321,7 @@ class LmdbStore:
         # Methods that delegate to the compiled reader would add an interpreted call to every read.
         self.get = self._reader.get
         self.scan = self._reader.scan
+        self.view = self._reader.view
         self.count = self._reader.count
         self._page_bytes: int = self._env.stat()["psize"]
         self.are_sides_known = False

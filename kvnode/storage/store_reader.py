@@ -6,7 +6,7 @@ It is separate from `store` because it is compiled. The invariants are listed th
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import lmdb
@@ -101,6 +101,16 @@ class StoreReader:
         except lmdb.Error as error:
             raise self.read_error(error) from error
         return iter(self.rows(shared.txn, shard, shared.roots.of(shard), start, end, reverse))
+
+    def view(self, shard: Shard) -> Callable[[bytes, bytes], Iterator[Row]]:
+        """Implement `Store.view`."""
+        try:
+            shared = self._begin()
+        except lmdb.Error as error:
+            raise self.read_error(error) from error
+        txn = shared.txn
+        root = shared.roots.of(shard)
+        return lambda start, end: iter(self.rows(txn, shard, root, start, end, False))
 
     def rows(
         self,

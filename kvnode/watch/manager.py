@@ -21,7 +21,7 @@ from kvcommon.histogram import Histogram
 from kvcommon.watch_client import WatchMultiplexer
 from kvnode import limits
 from kvnode.errors import KvnodeError, Unavailable
-from kvnode.memory_budget import MemoryBudget
+from kvnode.memory_budget import MemoryBudget, fair_share
 from kvnode.observability.outcomes import outcome_of
 from kvnode.observability.recorder import Recorder
 from kvnode.peer.transport import Transport
@@ -337,7 +337,10 @@ class WatchManager(Subsystem):
                     watcher.wake()
         if self.history_size_bytes > self.history_size_bytes_max:
             self._evict(self.history_size_bytes_max, self._evictable_index)
-            self._evict(2 * self.history_size_bytes_max, lambda shard: self.driver.replicas[shard].applied)
+            self._evict(
+                2 * self.history_size_bytes_max - self._evict_changed_keys(),
+                lambda shard: self.driver.replicas[shard].applied,
+            )
 
     def _end_stale(self, group: WatcherGroup) -> None:
         replica = group.replica
@@ -364,6 +367,14 @@ class WatchManager(Subsystem):
             watcher.position for watcher in scanning if replica.machine.events.reaches(watcher.position)
         )
         return min(map(last_complete_index, positions), default=replica.applied)
+
+    def _evict_changed_keys(self) -> int:
+        """Limit the keys of evicted events to a quarter of the history's size, and return their size."""
+        lists = [replica.machine.events.evicted for replica in self.driver.replicas.values()]
+        share = fair_share([keys.size_bytes for keys in lists], self.history_size_bytes_max // 4)
+        for keys in lists:
+            keys.evict(share)
+        return sum(keys.size_bytes for keys in lists)
 
     def _evict(self, size_bytes_max: int, up_to: Callable[[Shard], Index]) -> None:
         """Evict events to a step below `size_bytes_max`, largest buffer first. Each shard keeps its share."""

@@ -55,3 +55,20 @@ tests:
         eval_time: 17h
         exp_samples:
           - value: 1
+
+  - name: no continuous backup, then one that stalls
+    interval: 1m
+    input_series:
+      - series: kvnode_last_cut_timestamp_seconds{instance="a"}
+        values: "0x19 1200+60x19 2340x20"
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="KvnodeContinuousBackupStalled"})
+        eval_time: 19m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvnodeContinuousBackupStalled"})
+        eval_time: 43m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="KvnodeContinuousBackupStalled", alertstate="firing"})
+        eval_time: 47m
+        exp_samples:
+          - value: 1

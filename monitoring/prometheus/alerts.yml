@@ -368,3 +368,15 @@ groups:
             No backup was stored and verified in that time, or the cluster has never had one. Check the
             journal of kvnode-backup.service, or the log of the CronJob.
           runbook: docs/operations/backups.md#schedule-backups
+
+      # The alert ends after a week, because nothing else shows that a continuous backup was stopped on purpose.
+      - alert: KvnodeContinuousBackupStalled
+        expr: (time() - max(kvnode_last_cut_timestamp_seconds > 0) > 300) < 7 * 86400
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "the last restorable cut is {{ $value | humanizeDuration }} old"
+          description: >-
+            The continuous backup has stopped, fails, or is waiting for a new base. Check the journal of
+            kvnode-continuous-backup.service, or the log of the Deployment.
+          runbook: docs/operations/backups.md#back-up-continuously

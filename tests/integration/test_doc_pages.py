@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -27,7 +28,7 @@ pytestmark = pytest.mark.any_transport
 
 PAGES = pytest.mark.parametrize(
     "page",
-    [ROOT / "docs" / f"{name}.md" for name in ("members", "security", "backup")],
+    [ROOT / "docs" / f"{name}.md" for name in ("members", "security", "backup", "recovery")],
     ids=lambda page: page.stem,
 )
 PLAYGROUNDS = {"demo": 8, "again": 4}
@@ -43,6 +44,10 @@ def place(tmp_path: Path) -> Iterator[Path]:
     try:
         yield tmp_path
     finally:
+        with suppress(FileNotFoundError, ProcessLookupError):
+            pid = int((tmp_path / "follow.pid").read_text())
+            if Path(f"/proc/{pid}/cwd").resolve() == tmp_path.resolve():
+                os.kill(pid, signal.SIGKILL)
         for cluster in clusters:
             if (cluster.directory / "cluster.json").exists():
                 harness.print_logs(cluster)

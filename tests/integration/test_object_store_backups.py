@@ -102,6 +102,21 @@ def test_newest_encrypted_backup_is_restored_and_only_older_ones_are_pruned(
         assert metric(new, LAST_BACKUP) == 0
 
 
+def test_failure_to_delete_old_backups_says_that_the_new_one_is_good(
+    source: Playground, prefix: str, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def forbid(bucket: Bucket, name: str) -> None:
+        raise StorageError("PERMISSION_DENIED", f"cannot delete {name}: access was denied", "")
+
+    monkeypatch.setattr(Bucket, "delete", forbid)
+    results = [
+        run("backup", prefix, "--keep", "1", "-e", source.endpoints[0], "-o", "json") for _ in range(2)
+    ]
+    assert [result.code for result in results] == [0, 6]
+    assert "is good, but older ones were not deleted" in results[1].error["message"]
+    assert len(names(prefix)) == 4
+
+
 def test_age_decrypts_a_file_and_kvctl_decrypts_a_pipe(
     source: Playground, identity: tuple[str, str], tmp_path: Path
 ) -> None:

@@ -29,6 +29,17 @@ SPREAD = {"maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "ScheduleAny
 VARIANTS: dict[str, Object] = {
     "default": {},
     "volume": {"backup": {"enabled": True, "storageClass": "remote"}, "zones": {"enabled": True}},
+    "continuous": {
+        "backup": {
+            "enabled": True,
+            "continuous": True,
+            "caSecret": "store-ca",
+            "serviceAccountName": "default",
+        },
+        "restore": {"url": "s3://backups/old/", "at": "2026-03-01T14:30:00Z"},
+        "prometheusRule": {"enabled": True},
+        "serviceMonitor": {"enabled": True},
+    },
     "minimal": {
         "tls": {"mode": "none"},
         "antiAffinity": {"mode": "none"},
@@ -168,6 +179,28 @@ def test_both_services_have_the_port_of_each_keyspace() -> None:
     headless, client = render(VARIANTS["everything"], "Service")
     for service in (headless, client):
         assert {port["port"] for port in service["spec"]["ports"]} >= {7401, 2379, 2380, 2381}
+
+
+@pytest.mark.smoke
+def test_continuous_backup_and_restore_get_the_stores_ca_and_service_account() -> None:
+    values = VARIANTS["continuous"]
+    pods = {
+        item["metadata"]["name"]: item["spec"]["template"]["spec"]
+        for item in (*render(values, "Deployment"), *render(values, "Job"))
+    }
+    backup, restore, admin = (pods[f"orders-kvnode-{name}"] for name in ("backup", "restore", "admin"))
+    assert not render(values, "CronJob")
+    assert backup["containers"][0]["command"][2:] == ["follow", "/var/lib/kvnode-backup", "--keep", "7d"]
+    assert "--at=2026-03-01T14:30:00Z" in restore["containers"][0]["args"]
+    for pod in (backup, restore):
+        assert {"name": "SSL_CERT_FILE", "value": "/etc/kvnode/store/ca.crt"} in pod["containers"][0]["env"]
+        assert {"name": "store-ca", "secret": {"secretName": "store-ca"}} in pod["volumes"]
+    assert [pod.get("serviceAccountName") for pod in (backup, restore, admin)] == ["default", "default", None]
+
+
+def test_backups_are_not_deleted_without_a_number_to_keep() -> None:
+    (job,) = render({"backup": {"enabled": True, "keep": 0}}, "CronJob")
+    assert "--keep" not in job["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"][0]["command"]
 
 
 def test_alert_fires_for_an_old_backup_of_this_release_only(tmp_path: Path) -> None:

@@ -17,7 +17,10 @@ LOCAL_BOUNDS = {
     "protocol.two_phase_commit.sorted_masks": "RUN_KEYS_MAX",
     "protocol.raft.decoded": "SIZE_BYTES_MAX _OBJECT_BYTES",
     "protocol.counter_value": "NUMBER_MIN NUMBER_MAX DIGITS_MAX",
-    "shard.event_buffer": "ORDINAL_MAX EVENT_OVERHEAD_BYTES BLOCK_SIZE_BYTES_MIN BLOCK_SIZE_BYTES_MAX",
+    "shard.changed_keys": "BLOCK_KEYS_MAX BLOCK_OVERHEAD_BYTES",
+    "shard.event_buffer": (
+        "ORDINAL_MAX EVENT_OVERHEAD_BYTES _TIME_SIZE_BYTES BLOCK_SIZE_BYTES_MIN BLOCK_SIZE_BYTES_MAX"
+    ),
     "shard.eventual_writes": "_RECENT_OVERHEAD_BYTES",
     "shard.expiry": "LOOKAHEAD_MS",
     "shard.keyspace.change_index": (

@@ -10,6 +10,7 @@ from unittest.mock import MagicMock, patch
 
 from kvcommon.backup_format import BackupFile, encode_backup
 from kvcommon.hashing import shard_of
+from kvctl.cli import backup_options
 from kvctl.cli.errors import CliError
 from kvctl.cli.options import Context
 from kvctl.cli.output import Output
@@ -58,9 +59,9 @@ def rows_of(data: bytes) -> dict[bytes, Row]:
 
 def verifies(data: bytes) -> bool:
     """Return True if `kvctl backup verify` accepts the file."""
-    with patch.object(backup_command, "standard_input", lambda: io.BytesIO(data)):
+    with patch.object(backup_options, "standard_input", lambda: io.BytesIO(data)):
         try:
-            backup_command.backup(QUIET, ["verify", "-"])
+            backup_command.verify(QUIET, "-")
         except CliError:
             return False
     return True

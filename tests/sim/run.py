@@ -25,7 +25,7 @@ from .faults import SCENARIOS
 from .history import Violation
 from .minimise import minimise
 from .named_crash_points import CRASH_POINTS, table
-from .simulation import BUSY, SPLIT, Result, simulate
+from .simulation import BUSY, FOLLOW, SPLIT, Result, simulate
 from .trace import window
 
 ROOT = Path(__file__).parents[2]
@@ -259,7 +259,12 @@ def main() -> int:
     if arguments.seed is not None:
         return _replay(arguments)
     fresh = secrets.token_hex(3)
-    prefixes = [busy + split + fresh for busy in ("", BUSY) for split in ("", SPLIT)[arguments.splits :]]
+    prefixes = [
+        busy + split + follow + fresh
+        for busy in ("", BUSY)
+        for split in ("", SPLIT)[arguments.splits :]
+        for follow in ("", FOLLOW)
+    ]
     numbers = itertools.count(0 if arguments.first is None else arguments.first)
     names = (
         str(number) if arguments.first is not None else secrets.choice(prefixes) + f".{number}"

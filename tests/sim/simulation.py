@@ -50,6 +50,7 @@ from .wire import INLINE_CALLS
 from .workload import WeakRead, Workload, kind_of
 from .workloads.backups import CHAIN, BackupWorkload
 from .workloads.bootstrap import BootstrapScenario
+from .workloads.continuous_backup import ContinuousBackup
 from .workloads.counters import SumWorkload
 from .workloads.deletes import Deletes
 from .workloads.disk_filler import DiskFiller
@@ -78,6 +79,8 @@ BUSY = "busy-"
 """The prefix of the seeds in which work takes time."""
 SPLIT = "split-"
 """The part of the seeds in which an operator splits the shards."""
+FOLLOW = "follow-"
+"""The part of the seeds that take a continuous backup."""
 WORK_UNITS_S = (2e-6, 20e-6)
 SEED_PREFIXES = {"bootstrap": "founding", "corruption": "damage", "upgrade": "levels"}
 """A scenario's name is part of its random seed. Renamed scenarios keep their former names for that purpose,
@@ -257,6 +260,7 @@ class Simulation:
         migration: str = "",
         legacy: Legacy | None = None,
         has_splits: bool = False,
+        is_followed: bool = False,
     ) -> None:
         """Build the cluster and workloads.
 
@@ -341,6 +345,7 @@ class Simulation:
             (mix.write_order, WriteOrder(self.world)),
             (mix.owners, Owners(self.world, self.workload.log)),
             (mix.sequences, self.sequences),
+            (is_followed, ContinuousBackup(self.world)),
         )
         self._background = [workload for is_wanted, workload in optional if is_wanted]
         if mix.hostile_tenant:
@@ -705,7 +710,9 @@ def simulate(
     started = time.perf_counter()
     started_cpu_s = time.process_time()
     migration = migration_of(scenario, seed)
-    simulation = partial(Simulation, migration=migration, has_splits=SPLIT in str(seed))
+    simulation = partial(
+        Simulation, migration=migration, has_splits=SPLIT in str(seed), is_followed=FOLLOW in str(seed)
+    )
     special: dict[str, Callable[..., Any]] = {
         "bootstrap": BootstrapScenario,
         "space": FullStoreScenario,

@@ -97,6 +97,8 @@ PURPOSES: dict[tuple[str, str], tuple[str, ...]] = {
     ("crashes", "split-1"): ("splits",),
     ("transactions", "split-1"): ("splits", "transactions ok"),
     ("everything", "split-1"): ("splits", "eventual applied", "keys expired"),
+    ("transactions", "split-follow-1"): ("splits", "deltas compared"),
+    ("keyspace-drops", "follow-1"): ("deltas compared",),
     ("keyspaces", "split-1"): ("splits", "etcd watch responses"),
 }
 """A seed for each scenario, and the events and faults that it should produce, since a workload that always

@@ -108,6 +108,12 @@ class MemoryStore:
         found = _scan(rows.values, rows.ordered(), start, end, reverse) if rows else ()
         return (self._checked(shard, key, value) for key, value in found)
 
+    def view(self, shard: Shard) -> Callable[[bytes, bytes], Iterator[tuple[bytes, bytes]]]:
+        rows = self._shards.get(shard) or _Rows({})
+        return lambda start, end: (
+            self._checked(shard, key, value) for key, value in _scan(rows.values, rows.ordered(), start, end)
+        )
+
     def count(self, shard: Shard, start: bytes, end: bytes | None, rows_max: int) -> tuple[int, bytes | None]:
         rows = self._shards.get(shard)
         keys = [key for key, _ in _scan(rows.values, rows.ordered(), start, end)] if rows else []

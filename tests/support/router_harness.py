@@ -10,6 +10,7 @@ from typing import Any
 from kvapi.v1 import election_pb2
 from kvnode import cluster_version
 from kvnode.api.admission import AdmissionController
+from kvnode.api.deletion_log import DeletionLog
 from kvnode.api.kv_service import KvService
 from kvnode.codec.messages import (
     ReadIndexResponse,
@@ -241,6 +242,7 @@ class RouterHarness:
             RpcInstrumentation(recorder, self.telemetry.tracing),
             AdmissionController("1", MemoryBudget()),
             keyspaces,
+            DeletionLog(lambda: 0),
         )
         for replica in self.replicas.values():
             self._lead(replica)

@@ -16,7 +16,7 @@ from kvapi.v1 import access_pb2 as kvapi_dot_v1_dot_access__pb2
 from kvapi.v1 import keyspaces_pb2 as kvapi_dot_v1_dot_keyspaces__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15kvapi/v1/backup.proto\x12\x08kvapi.v1\x1a\x15kvapi/v1/access.proto\x1a\x18kvapi/v1/keyspaces.proto\"5\n\x12\x42\x65ginBackupRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x0f\n\x07hold_ms\x18\x02 \x01(\r\"^\n\x13\x42\x65ginBackupResponse\x12\x0e\n\x06\x62\x61\x63kup\x18\x01 \x01(\x06\x12&\n\x06header\x18\x02 \x01(\x0b\x32\x16.kvapi.v1.BackupHeader\x12\x0f\n\x07held_us\x18\x03 \x01(\r\"B\n\x11ReadBackupRequest\x12\x0e\n\x06\x62\x61\x63kup\x18\x01 \x01(\x06\x12\r\n\x05shard\x18\x02 \x01(\r\x12\x0e\n\x06number\x18\x03 \x01(\x04\"H\n\x12ReadBackupResponse\x12$\n\x05\x63hunk\x18\x01 \x01(\x0b\x32\x15.kvapi.v1.BackupChunk\x12\x0c\n\x04\x64one\x18\x02 \x01(\x08\"#\n\x11KeepBackupRequest\x12\x0e\n\x06\x62\x61\x63kup\x18\x01 \x01(\x06\"\x14\n\x12KeepBackupResponse\"\"\n\x10\x45ndBackupRequest\x12\x0e\n\x06\x62\x61\x63kup\x18\x01 \x01(\x06\"\x13\n\x11\x45ndBackupResponse\";\n\x13RecordBackupRequest\x12\x12\n\ngeneration\x18\x01 \x01(\x06\x12\x10\n\x08taken_ms\x18\x02 \x01(\x04\"\x16\n\x14RecordBackupResponse\"\x83\x02\n\x0c\x42\x61\x63kupHeader\x12\x0f\n\x07release\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x0b\n\x03hlc\x18\x03 \x01(\x06\x12\x0b\n\x03\x63ut\x18\x04 \x03(\x04\x12%\n\x06\x61\x63\x63\x65ss\x18\x05 \x01(\x0b\x32\x15.kvapi.v1.AccessRules\x12\x18\n\x10pending_eventual\x18\x06 \x01(\x04\x12\x0e\n\x06losses\x18\x07 \x03(\t\x12\x10\n\x08taken_ms\x18\x08 \x01(\x04\x12\r\n\x05nodes\x18\t \x03(\t\x12\x15\n\rremoved_nodes\x18\n \x03(\t\x12\x17\n\x0fsequence_offset\x18\x0b \x01(\x04\x12\x12\n\ngeneration\x18\x0c \x01(\x06\"\x85\x02\n\x0b\x42\x61\x63kupChunk\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12\x0e\n\x06values\x18\x02 \x03(\x0c\x12\x11\n\trevisions\x18\x03 \x03(\x04\x12\x18\n\x10\x63reate_revisions\x18\x04 \x03(\x04\x12\x10\n\x08versions\x18\x05 \x03(\x04\x12\x0c\n\x04hlcs\x18\x06 \x03(\x06\x12\x0f\n\x07ttls_ms\x18\x07 \x03(\x04\x12\x0e\n\x06leases\x18\x08 \x03(\x04\x12+\n\tkeyspaces\x18\t \x03(\x0b\x32\x18.kvapi.v1.BackupKeyspace\x12\x1a\n\x12keyspace_revisions\x18\n \x03(\x03\x12!\n\x19keyspace_create_revisions\x18\x0b \x03(\x03\"]\n\x0e\x42\x61\x63kupKeyspace\x12$\n\x04info\x18\x01 \x01(\x0b\x32\x16.kvapi.v1.KeyspaceInfo\x12%\n\x06leases\x18\x02 \x03(\x0b\x32\x15.kvapi.v1.BackupLease\"8\n\x0b\x42\x61\x63kupLease\x12\n\n\x02id\x18\x01 \x01(\x03\x12\r\n\x05lease\x18\x02 \x01(\x04\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x04\"-\n\rBackupTrailer\x12\x0c\n\x04keys\x18\x01 \x01(\x04\x12\x0e\n\x06sha256\x18\x02 \x01(\x0c\"\x96\x01\n\x0c\x42\x61\x63kupRecord\x12(\n\x06header\x18\x01 \x01(\x0b\x32\x16.kvapi.v1.BackupHeaderH\x00\x12&\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x15.kvapi.v1.BackupChunkH\x00\x12*\n\x07trailer\x18\x03 \x01(\x0b\x32\x17.kvapi.v1.BackupTrailerH\x00\x42\x08\n\x06record2\xfb\x02\n\x06\x42\x61\x63kup\x12J\n\x0b\x42\x65ginBackup\x12\x1c.kvapi.v1.BeginBackupRequest\x1a\x1d.kvapi.v1.BeginBackupResponse\x12G\n\nReadBackup\x12\x1b.kvapi.v1.ReadBackupRequest\x1a\x1c.kvapi.v1.ReadBackupResponse\x12G\n\nKeepBackup\x12\x1b.kvapi.v1.KeepBackupRequest\x1a\x1c.kvapi.v1.KeepBackupResponse\x12\x44\n\tEndBackup\x12\x1a.kvapi.v1.EndBackupRequest\x1a\x1b.kvapi.v1.EndBackupResponse\x12M\n\x0cRecordBackup\x12\x1d.kvapi.v1.RecordBackupRequest\x1a\x1e.kvapi.v1.RecordBackupResponseB,\n\x0fkvnode.kvapi.v1P\x01Z\x17kvnode/kvapi/v1;kvapiv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15kvapi/v1/backup.proto\x12\x08kvapi.v1\x1a\x15kvapi/v1/access.proto\x1a\x18kvapi/v1/keyspaces.proto\"r\n\x12\x42\x65ginBackupRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x0f\n\x07hold_ms\x18\x02 \x01(\r\x12\x12\n\ncontinuous\x18\x03 \x01(\x08\x12\r\n\x05since\x18\x04 \x03(\x04\x12\x18\n\x10since_generation\x18\x05 \x01(\x06\"^\n\x13\x42\x65ginBackupResponse\x12\x0e\n\x06\x62\x61\x63kup\x18\x01 \x01(\x06\x12&\n\x06header\x18\x02 \x01(\x0b\x32\x16.kvapi.v1.BackupHeader\x12\x0f\n\x07held_us\x18\x03 \x01(\r\"B\n\x11ReadBackupRequest\x12\x0e\n\x06\x62\x61\x63kup\x18\x01 \x01(\x06\x12\r\n\x05shard\x18\x02 \x01(\r\x12\x0e\n\x06number\x18\x03 \x01(\x04\"H\n\x12ReadBackupResponse\x12$\n\x05\x63hunk\x18\x01 \x01(\x0b\x32\x15.kvapi.v1.BackupChunk\x12\x0c\n\x04\x64one\x18\x02 \x01(\x08\"#\n\x11KeepBackupRequest\x12\x0e\n\x06\x62\x61\x63kup\x18\x01 \x01(\x06\"\x14\n\x12KeepBackupResponse\"\"\n\x10\x45ndBackupRequest\x12\x0e\n\x06\x62\x61\x63kup\x18\x01 \x01(\x06\"\x13\n\x11\x45ndBackupResponse\"O\n\x13RecordBackupRequest\x12\x12\n\ngeneration\x18\x01 \x01(\x06\x12\x10\n\x08taken_ms\x18\x02 \x01(\x04\x12\x12\n\ncontinuous\x18\x03 \x01(\x08\"\x16\n\x14RecordBackupResponse\"\xaa\x02\n\x0c\x42\x61\x63kupHeader\x12\x0f\n\x07release\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x0b\n\x03hlc\x18\x03 \x01(\x06\x12\x0b\n\x03\x63ut\x18\x04 \x03(\x04\x12%\n\x06\x61\x63\x63\x65ss\x18\x05 \x01(\x0b\x32\x15.kvapi.v1.AccessRules\x12\x18\n\x10pending_eventual\x18\x06 \x01(\x04\x12\x0e\n\x06losses\x18\x07 \x03(\t\x12\x10\n\x08taken_ms\x18\x08 \x01(\x04\x12\r\n\x05nodes\x18\t \x03(\t\x12\x15\n\rremoved_nodes\x18\n \x03(\t\x12\x17\n\x0fsequence_offset\x18\x0b \x01(\x04\x12\x12\n\ngeneration\x18\x0c \x01(\x06\x12\x16\n\x0elease_times_ms\x18\r \x03(\x04\x12\r\n\x05since\x18\x0e \x03(\x04\"\xaf\x02\n\x0b\x42\x61\x63kupChunk\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12\x0e\n\x06values\x18\x02 \x03(\x0c\x12\x11\n\trevisions\x18\x03 \x03(\x04\x12\x18\n\x10\x63reate_revisions\x18\x04 \x03(\x04\x12\x10\n\x08versions\x18\x05 \x03(\x04\x12\x0c\n\x04hlcs\x18\x06 \x03(\x06\x12\x0f\n\x07ttls_ms\x18\x07 \x03(\x04\x12\x0e\n\x06leases\x18\x08 \x03(\x04\x12+\n\tkeyspaces\x18\t \x03(\x0b\x32\x18.kvapi.v1.BackupKeyspace\x12\x1a\n\x12keyspace_revisions\x18\n \x03(\x03\x12!\n\x19keyspace_create_revisions\x18\x0b \x03(\x03\x12\x14\n\x0c\x64\x65leted_keys\x18\x0c \x03(\x0c\x12\x12\n\ntotal_keys\x18\r \x01(\x04\"]\n\x0e\x42\x61\x63kupKeyspace\x12$\n\x04info\x18\x01 \x01(\x0b\x32\x16.kvapi.v1.KeyspaceInfo\x12%\n\x06leases\x18\x02 \x03(\x0b\x32\x15.kvapi.v1.BackupLease\"8\n\x0b\x42\x61\x63kupLease\x12\n\n\x02id\x18\x01 \x01(\x03\x12\r\n\x05lease\x18\x02 \x01(\x04\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x04\"-\n\rBackupTrailer\x12\x0c\n\x04keys\x18\x01 \x01(\x04\x12\x0e\n\x06sha256\x18\x02 \x01(\x0c\"\x96\x01\n\x0c\x42\x61\x63kupRecord\x12(\n\x06header\x18\x01 \x01(\x0b\x32\x16.kvapi.v1.BackupHeaderH\x00\x12&\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x15.kvapi.v1.BackupChunkH\x00\x12*\n\x07trailer\x18\x03 \x01(\x0b\x32\x17.kvapi.v1.BackupTrailerH\x00\x42\x08\n\x06record2\xfb\x02\n\x06\x42\x61\x63kup\x12J\n\x0b\x42\x65ginBackup\x12\x1c.kvapi.v1.BeginBackupRequest\x1a\x1d.kvapi.v1.BeginBackupResponse\x12G\n\nReadBackup\x12\x1b.kvapi.v1.ReadBackupRequest\x1a\x1c.kvapi.v1.ReadBackupResponse\x12G\n\nKeepBackup\x12\x1b.kvapi.v1.KeepBackupRequest\x1a\x1c.kvapi.v1.KeepBackupResponse\x12\x44\n\tEndBackup\x12\x1a.kvapi.v1.EndBackupRequest\x1a\x1b.kvapi.v1.EndBackupResponse\x12M\n\x0cRecordBackup\x12\x1d.kvapi.v1.RecordBackupRequest\x1a\x1e.kvapi.v1.RecordBackupResponseB,\n\x0fkvnode.kvapi.v1P\x01Z\x17kvnode/kvapi/v1;kvapiv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -25,37 +25,37 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['DESCRIPTOR']._options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\017kvnode.kvapi.v1P\001Z\027kvnode/kvapi/v1;kvapiv1'
   _globals['_BEGINBACKUPREQUEST']._serialized_start=84
-  _globals['_BEGINBACKUPREQUEST']._serialized_end=137
-  _globals['_BEGINBACKUPRESPONSE']._serialized_start=139
-  _globals['_BEGINBACKUPRESPONSE']._serialized_end=233
-  _globals['_READBACKUPREQUEST']._serialized_start=235
-  _globals['_READBACKUPREQUEST']._serialized_end=301
-  _globals['_READBACKUPRESPONSE']._serialized_start=303
-  _globals['_READBACKUPRESPONSE']._serialized_end=375
-  _globals['_KEEPBACKUPREQUEST']._serialized_start=377
-  _globals['_KEEPBACKUPREQUEST']._serialized_end=412
-  _globals['_KEEPBACKUPRESPONSE']._serialized_start=414
-  _globals['_KEEPBACKUPRESPONSE']._serialized_end=434
-  _globals['_ENDBACKUPREQUEST']._serialized_start=436
-  _globals['_ENDBACKUPREQUEST']._serialized_end=470
-  _globals['_ENDBACKUPRESPONSE']._serialized_start=472
-  _globals['_ENDBACKUPRESPONSE']._serialized_end=491
-  _globals['_RECORDBACKUPREQUEST']._serialized_start=493
-  _globals['_RECORDBACKUPREQUEST']._serialized_end=552
-  _globals['_RECORDBACKUPRESPONSE']._serialized_start=554
-  _globals['_RECORDBACKUPRESPONSE']._serialized_end=576
-  _globals['_BACKUPHEADER']._serialized_start=579
-  _globals['_BACKUPHEADER']._serialized_end=838
-  _globals['_BACKUPCHUNK']._serialized_start=841
-  _globals['_BACKUPCHUNK']._serialized_end=1102
-  _globals['_BACKUPKEYSPACE']._serialized_start=1104
-  _globals['_BACKUPKEYSPACE']._serialized_end=1197
-  _globals['_BACKUPLEASE']._serialized_start=1199
-  _globals['_BACKUPLEASE']._serialized_end=1255
-  _globals['_BACKUPTRAILER']._serialized_start=1257
-  _globals['_BACKUPTRAILER']._serialized_end=1302
-  _globals['_BACKUPRECORD']._serialized_start=1305
-  _globals['_BACKUPRECORD']._serialized_end=1455
-  _globals['_BACKUP']._serialized_start=1458
-  _globals['_BACKUP']._serialized_end=1837
+  _globals['_BEGINBACKUPREQUEST']._serialized_end=198
+  _globals['_BEGINBACKUPRESPONSE']._serialized_start=200
+  _globals['_BEGINBACKUPRESPONSE']._serialized_end=294
+  _globals['_READBACKUPREQUEST']._serialized_start=296
+  _globals['_READBACKUPREQUEST']._serialized_end=362
+  _globals['_READBACKUPRESPONSE']._serialized_start=364
+  _globals['_READBACKUPRESPONSE']._serialized_end=436
+  _globals['_KEEPBACKUPREQUEST']._serialized_start=438
+  _globals['_KEEPBACKUPREQUEST']._serialized_end=473
+  _globals['_KEEPBACKUPRESPONSE']._serialized_start=475
+  _globals['_KEEPBACKUPRESPONSE']._serialized_end=495
+  _globals['_ENDBACKUPREQUEST']._serialized_start=497
+  _globals['_ENDBACKUPREQUEST']._serialized_end=531
+  _globals['_ENDBACKUPRESPONSE']._serialized_start=533
+  _globals['_ENDBACKUPRESPONSE']._serialized_end=552
+  _globals['_RECORDBACKUPREQUEST']._serialized_start=554
+  _globals['_RECORDBACKUPREQUEST']._serialized_end=633
+  _globals['_RECORDBACKUPRESPONSE']._serialized_start=635
+  _globals['_RECORDBACKUPRESPONSE']._serialized_end=657
+  _globals['_BACKUPHEADER']._serialized_start=660
+  _globals['_BACKUPHEADER']._serialized_end=958
+  _globals['_BACKUPCHUNK']._serialized_start=961
+  _globals['_BACKUPCHUNK']._serialized_end=1264
+  _globals['_BACKUPKEYSPACE']._serialized_start=1266
+  _globals['_BACKUPKEYSPACE']._serialized_end=1359
+  _globals['_BACKUPLEASE']._serialized_start=1361
+  _globals['_BACKUPLEASE']._serialized_end=1417
+  _globals['_BACKUPTRAILER']._serialized_start=1419
+  _globals['_BACKUPTRAILER']._serialized_end=1464
+  _globals['_BACKUPRECORD']._serialized_start=1467
+  _globals['_BACKUPRECORD']._serialized_end=1617
+  _globals['_BACKUP']._serialized_start=1620
+  _globals['_BACKUP']._serialized_end=1999
 # @@protoc_insertion_point(module_scope)

@@ -8,12 +8,18 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class BeginBackupRequest(_message.Message):
-    __slots__ = ("prefix", "hold_ms")
+    __slots__ = ("prefix", "hold_ms", "continuous", "since", "since_generation")
     PREFIX_FIELD_NUMBER: _ClassVar[int]
     HOLD_MS_FIELD_NUMBER: _ClassVar[int]
+    CONTINUOUS_FIELD_NUMBER: _ClassVar[int]
+    SINCE_FIELD_NUMBER: _ClassVar[int]
+    SINCE_GENERATION_FIELD_NUMBER: _ClassVar[int]
     prefix: bytes
     hold_ms: int
-    def __init__(self, prefix: _Optional[bytes] = ..., hold_ms: _Optional[int] = ...) -> None: ...
+    continuous: bool
+    since: _containers.RepeatedScalarFieldContainer[int]
+    since_generation: int
+    def __init__(self, prefix: _Optional[bytes] = ..., hold_ms: _Optional[int] = ..., continuous: bool = ..., since: _Optional[_Iterable[int]] = ..., since_generation: _Optional[int] = ...) -> None: ...
 
 class BeginBackupResponse(_message.Message):
     __slots__ = ("backup", "header", "held_us")
@@ -64,19 +70,21 @@ class EndBackupResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class RecordBackupRequest(_message.Message):
-    __slots__ = ("generation", "taken_ms")
+    __slots__ = ("generation", "taken_ms", "continuous")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     TAKEN_MS_FIELD_NUMBER: _ClassVar[int]
+    CONTINUOUS_FIELD_NUMBER: _ClassVar[int]
     generation: int
     taken_ms: int
-    def __init__(self, generation: _Optional[int] = ..., taken_ms: _Optional[int] = ...) -> None: ...
+    continuous: bool
+    def __init__(self, generation: _Optional[int] = ..., taken_ms: _Optional[int] = ..., continuous: bool = ...) -> None: ...
 
 class RecordBackupResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
 class BackupHeader(_message.Message):
-    __slots__ = ("release", "cluster_id", "hlc", "cut", "access", "pending_eventual", "losses", "taken_ms", "nodes", "removed_nodes", "sequence_offset", "generation")
+    __slots__ = ("release", "cluster_id", "hlc", "cut", "access", "pending_eventual", "losses", "taken_ms", "nodes", "removed_nodes", "sequence_offset", "generation", "lease_times_ms", "since")
     RELEASE_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     HLC_FIELD_NUMBER: _ClassVar[int]
@@ -89,6 +97,8 @@ class BackupHeader(_message.Message):
     REMOVED_NODES_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_OFFSET_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
+    LEASE_TIMES_MS_FIELD_NUMBER: _ClassVar[int]
+    SINCE_FIELD_NUMBER: _ClassVar[int]
     release: str
     cluster_id: str
     hlc: int
@@ -101,10 +111,12 @@ class BackupHeader(_message.Message):
     removed_nodes: _containers.RepeatedScalarFieldContainer[str]
     sequence_offset: int
     generation: int
-    def __init__(self, release: _Optional[str] = ..., cluster_id: _Optional[str] = ..., hlc: _Optional[int] = ..., cut: _Optional[_Iterable[int]] = ..., access: _Optional[_Union[_access_pb2.AccessRules, _Mapping]] = ..., pending_eventual: _Optional[int] = ..., losses: _Optional[_Iterable[str]] = ..., taken_ms: _Optional[int] = ..., nodes: _Optional[_Iterable[str]] = ..., removed_nodes: _Optional[_Iterable[str]] = ..., sequence_offset: _Optional[int] = ..., generation: _Optional[int] = ...) -> None: ...
+    lease_times_ms: _containers.RepeatedScalarFieldContainer[int]
+    since: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, release: _Optional[str] = ..., cluster_id: _Optional[str] = ..., hlc: _Optional[int] = ..., cut: _Optional[_Iterable[int]] = ..., access: _Optional[_Union[_access_pb2.AccessRules, _Mapping]] = ..., pending_eventual: _Optional[int] = ..., losses: _Optional[_Iterable[str]] = ..., taken_ms: _Optional[int] = ..., nodes: _Optional[_Iterable[str]] = ..., removed_nodes: _Optional[_Iterable[str]] = ..., sequence_offset: _Optional[int] = ..., generation: _Optional[int] = ..., lease_times_ms: _Optional[_Iterable[int]] = ..., since: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class BackupChunk(_message.Message):
-    __slots__ = ("keys", "values", "revisions", "create_revisions", "versions", "hlcs", "ttls_ms", "leases", "keyspaces", "keyspace_revisions", "keyspace_create_revisions")
+    __slots__ = ("keys", "values", "revisions", "create_revisions", "versions", "hlcs", "ttls_ms", "leases", "keyspaces", "keyspace_revisions", "keyspace_create_revisions", "deleted_keys", "total_keys")
     KEYS_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
     REVISIONS_FIELD_NUMBER: _ClassVar[int]
@@ -116,6 +128,8 @@ class BackupChunk(_message.Message):
     KEYSPACES_FIELD_NUMBER: _ClassVar[int]
     KEYSPACE_REVISIONS_FIELD_NUMBER: _ClassVar[int]
     KEYSPACE_CREATE_REVISIONS_FIELD_NUMBER: _ClassVar[int]
+    DELETED_KEYS_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_KEYS_FIELD_NUMBER: _ClassVar[int]
     keys: _containers.RepeatedScalarFieldContainer[bytes]
     values: _containers.RepeatedScalarFieldContainer[bytes]
     revisions: _containers.RepeatedScalarFieldContainer[int]
@@ -127,7 +141,9 @@ class BackupChunk(_message.Message):
     keyspaces: _containers.RepeatedCompositeFieldContainer[BackupKeyspace]
     keyspace_revisions: _containers.RepeatedScalarFieldContainer[int]
     keyspace_create_revisions: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., values: _Optional[_Iterable[bytes]] = ..., revisions: _Optional[_Iterable[int]] = ..., create_revisions: _Optional[_Iterable[int]] = ..., versions: _Optional[_Iterable[int]] = ..., hlcs: _Optional[_Iterable[int]] = ..., ttls_ms: _Optional[_Iterable[int]] = ..., leases: _Optional[_Iterable[int]] = ..., keyspaces: _Optional[_Iterable[_Union[BackupKeyspace, _Mapping]]] = ..., keyspace_revisions: _Optional[_Iterable[int]] = ..., keyspace_create_revisions: _Optional[_Iterable[int]] = ...) -> None: ...
+    deleted_keys: _containers.RepeatedScalarFieldContainer[bytes]
+    total_keys: int
+    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., values: _Optional[_Iterable[bytes]] = ..., revisions: _Optional[_Iterable[int]] = ..., create_revisions: _Optional[_Iterable[int]] = ..., versions: _Optional[_Iterable[int]] = ..., hlcs: _Optional[_Iterable[int]] = ..., ttls_ms: _Optional[_Iterable[int]] = ..., leases: _Optional[_Iterable[int]] = ..., keyspaces: _Optional[_Iterable[_Union[BackupKeyspace, _Mapping]]] = ..., keyspace_revisions: _Optional[_Iterable[int]] = ..., keyspace_create_revisions: _Optional[_Iterable[int]] = ..., deleted_keys: _Optional[_Iterable[bytes]] = ..., total_keys: _Optional[int] = ...) -> None: ...
 
 class BackupKeyspace(_message.Message):
     __slots__ = ("info", "leases")

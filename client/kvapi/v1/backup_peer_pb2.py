@@ -17,7 +17,7 @@ from kvapi.v1 import message_pb2 as kvapi_dot_v1_dot_message__pb2
 from kvapi.v1 import two_phase_commit_pb2 as kvapi_dot_v1_dot_two__phase__commit__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1akvapi/v1/backup_peer.proto\x12\x08kvapi.v1\x1a\x15kvapi/v1/backup.proto\x1a\x16kvapi/v1/message.proto\x1a\x1fkvapi/v1/two_phase_commit.proto\"]\n\x13PauseCommitsRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x11\n\tbackup_id\x18\x02 \x01(\x06\x12\x0f\n\x07hold_ms\x18\x03 \x01(\r\"w\n\x14PauseCommitsResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x0e\n\x06shards\x18\x02 \x03(\r\x12+\n\nunresolved\x18\x03 \x03(\x0b\x32\x17.kvapi.v1.TransactionId\"\x8a\x01\n\x14ResumeCommitsRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x11\n\tbackup_id\x18\x02 \x01(\x06\x12\x0e\n\x06prefix\x18\x03 \x01(\x0c\x12+\n\nunresolved\x18\x04 \x03(\x0b\x32\x17.kvapi.v1.TransactionId\"m\n\x14\x43ommittedTransaction\x12,\n\x0btransaction\x18\x01 \x01(\x0b\x32\x17.kvapi.v1.TransactionId\x12\x11\n\tsucceeded\x18\x02 \x01(\x08\x12\x14\n\x0c\x63ommitted_at\x18\x03 \x01(\x06\"s\n\x0cSnapshotVote\x12,\n\x0btransaction\x18\x01 \x01(\x0b\x32\x17.kvapi.v1.TransactionId\x12\x0e\n\x06\x61nchor\x18\x02 \x01(\r\x12\x14\n\x0cparticipants\x18\x03 \x01(\r\x12\x0f\n\x07matched\x18\x04 \x01(\x08\"6\n\rSnapshotVotes\x12%\n\x05votes\x18\x01 \x03(\x0b\x32\x16.kvapi.v1.SnapshotVote\"\xa1\x03\n\x15ResumeCommitsResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12=\n\x07\x61pplied\x18\x02 \x03(\x0b\x32,.kvapi.v1.ResumeCommitsResponse.AppliedEntry\x12/\n\x07\x63ommits\x18\x03 \x03(\x0b\x32\x1e.kvapi.v1.CommittedTransaction\x12\x18\n\x10pending_eventual\x18\x04 \x01(\x04\x12\x0f\n\x07held_us\x18\x05 \x01(\r\x12\x17\n\x0fsequence_offset\x18\x06 \x01(\x04\x12\x39\n\x05votes\x18\x07 \x03(\x0b\x32*.kvapi.v1.ResumeCommitsResponse.VotesEntry\x1a.\n\x0c\x41ppliedEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a\x45\n\nVotesEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12&\n\x05value\x18\x02 \x01(\x0b\x32\x17.kvapi.v1.SnapshotVotes:\x02\x38\x01\"\x95\x01\n\x13ReadSnapshotRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12)\n\x04read\x18\x02 \x01(\x0b\x32\x1b.kvapi.v1.ReadBackupRequest\x12/\n\x07\x63ommits\x18\x03 \x03(\x0b\x32\x1e.kvapi.v1.CommittedTransaction\"f\n\x14ReadSnapshotResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12*\n\x04read\x18\x02 \x01(\x0b\x32\x1c.kvapi.v1.ReadBackupResponse\"p\n\x13KeepSnapshotRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x11\n\tbackup_id\x18\x02 \x01(\x06\x12\x0c\n\x04keep\x18\x03 \x01(\x08\x12\x14\n\x0c\x63lient_alive\x18\x04 \x01(\x08\":\n\x14KeepSnapshotResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message2\xcb\x02\n\nBackupPeer\x12M\n\x0cPauseCommits\x12\x1d.kvapi.v1.PauseCommitsRequest\x1a\x1e.kvapi.v1.PauseCommitsResponse\x12P\n\rResumeCommits\x12\x1e.kvapi.v1.ResumeCommitsRequest\x1a\x1f.kvapi.v1.ResumeCommitsResponse\x12M\n\x0cReadSnapshot\x12\x1d.kvapi.v1.ReadSnapshotRequest\x1a\x1e.kvapi.v1.ReadSnapshotResponse\x12M\n\x0cKeepSnapshot\x12\x1d.kvapi.v1.KeepSnapshotRequest\x1a\x1e.kvapi.v1.KeepSnapshotResponseB,\n\x0fkvnode.kvapi.v1P\x01Z\x17kvnode/kvapi/v1;kvapiv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1akvapi/v1/backup_peer.proto\x12\x08kvapi.v1\x1a\x15kvapi/v1/backup.proto\x1a\x16kvapi/v1/message.proto\x1a\x1fkvapi/v1/two_phase_commit.proto\"]\n\x13PauseCommitsRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x11\n\tbackup_id\x18\x02 \x01(\x06\x12\x0f\n\x07hold_ms\x18\x03 \x01(\r\"w\n\x14PauseCommitsResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x0e\n\x06shards\x18\x02 \x03(\r\x12+\n\nunresolved\x18\x03 \x03(\x0b\x32\x17.kvapi.v1.TransactionId\"\xa9\x01\n\x14ResumeCommitsRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x11\n\tbackup_id\x18\x02 \x01(\x06\x12\x0e\n\x06prefix\x18\x03 \x01(\x0c\x12+\n\nunresolved\x18\x04 \x03(\x0b\x32\x17.kvapi.v1.TransactionId\x12\r\n\x05since\x18\x05 \x03(\x04\x12\x0e\n\x06shards\x18\x06 \x01(\r\"m\n\x14\x43ommittedTransaction\x12,\n\x0btransaction\x18\x01 \x01(\x0b\x32\x17.kvapi.v1.TransactionId\x12\x11\n\tsucceeded\x18\x02 \x01(\x08\x12\x14\n\x0c\x63ommitted_at\x18\x03 \x01(\x06\"s\n\x0cSnapshotVote\x12,\n\x0btransaction\x18\x01 \x01(\x0b\x32\x17.kvapi.v1.TransactionId\x12\x0e\n\x06\x61nchor\x18\x02 \x01(\r\x12\x14\n\x0cparticipants\x18\x03 \x01(\r\x12\x0f\n\x07matched\x18\x04 \x01(\x08\"6\n\rSnapshotVotes\x12%\n\x05votes\x18\x01 \x03(\x0b\x32\x16.kvapi.v1.SnapshotVote\"\xa1\x04\n\x15ResumeCommitsResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12=\n\x07\x61pplied\x18\x02 \x03(\x0b\x32,.kvapi.v1.ResumeCommitsResponse.AppliedEntry\x12/\n\x07\x63ommits\x18\x03 \x03(\x0b\x32\x1e.kvapi.v1.CommittedTransaction\x12\x18\n\x10pending_eventual\x18\x04 \x01(\x04\x12\x0f\n\x07held_us\x18\x05 \x01(\r\x12\x17\n\x0fsequence_offset\x18\x06 \x01(\x04\x12\x39\n\x05votes\x18\x07 \x03(\x0b\x32*.kvapi.v1.ResumeCommitsResponse.VotesEntry\x12I\n\x0elease_times_ms\x18\x08 \x03(\x0b\x32\x31.kvapi.v1.ResumeCommitsResponse.LeaseTimesMsEntry\x1a.\n\x0c\x41ppliedEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a\x45\n\nVotesEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12&\n\x05value\x18\x02 \x01(\x0b\x32\x17.kvapi.v1.SnapshotVotes:\x02\x38\x01\x1a\x33\n\x11LeaseTimesMsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\x95\x01\n\x13ReadSnapshotRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12)\n\x04read\x18\x02 \x01(\x0b\x32\x1b.kvapi.v1.ReadBackupRequest\x12/\n\x07\x63ommits\x18\x03 \x03(\x0b\x32\x1e.kvapi.v1.CommittedTransaction\"f\n\x14ReadSnapshotResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12*\n\x04read\x18\x02 \x01(\x0b\x32\x1c.kvapi.v1.ReadBackupResponse\"p\n\x13KeepSnapshotRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x11\n\tbackup_id\x18\x02 \x01(\x06\x12\x0c\n\x04keep\x18\x03 \x01(\x08\x12\x14\n\x0c\x63lient_alive\x18\x04 \x01(\x08\":\n\x14KeepSnapshotResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message2\xcb\x02\n\nBackupPeer\x12M\n\x0cPauseCommits\x12\x1d.kvapi.v1.PauseCommitsRequest\x1a\x1e.kvapi.v1.PauseCommitsResponse\x12P\n\rResumeCommits\x12\x1e.kvapi.v1.ResumeCommitsRequest\x1a\x1f.kvapi.v1.ResumeCommitsResponse\x12M\n\x0cReadSnapshot\x12\x1d.kvapi.v1.ReadSnapshotRequest\x1a\x1e.kvapi.v1.ReadSnapshotResponse\x12M\n\x0cKeepSnapshot\x12\x1d.kvapi.v1.KeepSnapshotRequest\x1a\x1e.kvapi.v1.KeepSnapshotResponseB,\n\x0fkvnode.kvapi.v1P\x01Z\x17kvnode/kvapi/v1;kvapiv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -29,32 +29,36 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['_RESUMECOMMITSRESPONSE_APPLIEDENTRY']._serialized_options = b'8\001'
   _globals['_RESUMECOMMITSRESPONSE_VOTESENTRY']._options = None
   _globals['_RESUMECOMMITSRESPONSE_VOTESENTRY']._serialized_options = b'8\001'
+  _globals['_RESUMECOMMITSRESPONSE_LEASETIMESMSENTRY']._options = None
+  _globals['_RESUMECOMMITSRESPONSE_LEASETIMESMSENTRY']._serialized_options = b'8\001'
   _globals['_PAUSECOMMITSREQUEST']._serialized_start=120
   _globals['_PAUSECOMMITSREQUEST']._serialized_end=213
   _globals['_PAUSECOMMITSRESPONSE']._serialized_start=215
   _globals['_PAUSECOMMITSRESPONSE']._serialized_end=334
   _globals['_RESUMECOMMITSREQUEST']._serialized_start=337
-  _globals['_RESUMECOMMITSREQUEST']._serialized_end=475
-  _globals['_COMMITTEDTRANSACTION']._serialized_start=477
-  _globals['_COMMITTEDTRANSACTION']._serialized_end=586
-  _globals['_SNAPSHOTVOTE']._serialized_start=588
-  _globals['_SNAPSHOTVOTE']._serialized_end=703
-  _globals['_SNAPSHOTVOTES']._serialized_start=705
-  _globals['_SNAPSHOTVOTES']._serialized_end=759
-  _globals['_RESUMECOMMITSRESPONSE']._serialized_start=762
-  _globals['_RESUMECOMMITSRESPONSE']._serialized_end=1179
-  _globals['_RESUMECOMMITSRESPONSE_APPLIEDENTRY']._serialized_start=1062
-  _globals['_RESUMECOMMITSRESPONSE_APPLIEDENTRY']._serialized_end=1108
-  _globals['_RESUMECOMMITSRESPONSE_VOTESENTRY']._serialized_start=1110
-  _globals['_RESUMECOMMITSRESPONSE_VOTESENTRY']._serialized_end=1179
-  _globals['_READSNAPSHOTREQUEST']._serialized_start=1182
-  _globals['_READSNAPSHOTREQUEST']._serialized_end=1331
-  _globals['_READSNAPSHOTRESPONSE']._serialized_start=1333
-  _globals['_READSNAPSHOTRESPONSE']._serialized_end=1435
-  _globals['_KEEPSNAPSHOTREQUEST']._serialized_start=1437
-  _globals['_KEEPSNAPSHOTREQUEST']._serialized_end=1549
-  _globals['_KEEPSNAPSHOTRESPONSE']._serialized_start=1551
-  _globals['_KEEPSNAPSHOTRESPONSE']._serialized_end=1609
-  _globals['_BACKUPPEER']._serialized_start=1612
-  _globals['_BACKUPPEER']._serialized_end=1943
+  _globals['_RESUMECOMMITSREQUEST']._serialized_end=506
+  _globals['_COMMITTEDTRANSACTION']._serialized_start=508
+  _globals['_COMMITTEDTRANSACTION']._serialized_end=617
+  _globals['_SNAPSHOTVOTE']._serialized_start=619
+  _globals['_SNAPSHOTVOTE']._serialized_end=734
+  _globals['_SNAPSHOTVOTES']._serialized_start=736
+  _globals['_SNAPSHOTVOTES']._serialized_end=790
+  _globals['_RESUMECOMMITSRESPONSE']._serialized_start=793
+  _globals['_RESUMECOMMITSRESPONSE']._serialized_end=1338
+  _globals['_RESUMECOMMITSRESPONSE_APPLIEDENTRY']._serialized_start=1168
+  _globals['_RESUMECOMMITSRESPONSE_APPLIEDENTRY']._serialized_end=1214
+  _globals['_RESUMECOMMITSRESPONSE_VOTESENTRY']._serialized_start=1216
+  _globals['_RESUMECOMMITSRESPONSE_VOTESENTRY']._serialized_end=1285
+  _globals['_RESUMECOMMITSRESPONSE_LEASETIMESMSENTRY']._serialized_start=1287
+  _globals['_RESUMECOMMITSRESPONSE_LEASETIMESMSENTRY']._serialized_end=1338
+  _globals['_READSNAPSHOTREQUEST']._serialized_start=1341
+  _globals['_READSNAPSHOTREQUEST']._serialized_end=1490
+  _globals['_READSNAPSHOTRESPONSE']._serialized_start=1492
+  _globals['_READSNAPSHOTRESPONSE']._serialized_end=1594
+  _globals['_KEEPSNAPSHOTREQUEST']._serialized_start=1596
+  _globals['_KEEPSNAPSHOTREQUEST']._serialized_end=1708
+  _globals['_KEEPSNAPSHOTRESPONSE']._serialized_start=1710
+  _globals['_KEEPSNAPSHOTRESPONSE']._serialized_end=1768
+  _globals['_BACKUPPEER']._serialized_start=1771
+  _globals['_BACKUPPEER']._serialized_end=2102
 # @@protoc_insertion_point(module_scope)

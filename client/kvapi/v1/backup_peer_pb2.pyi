@@ -29,16 +29,20 @@ class PauseCommitsResponse(_message.Message):
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., shards: _Optional[_Iterable[int]] = ..., unresolved: _Optional[_Iterable[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]]] = ...) -> None: ...
 
 class ResumeCommitsRequest(_message.Message):
-    __slots__ = ("message", "backup_id", "prefix", "unresolved")
+    __slots__ = ("message", "backup_id", "prefix", "unresolved", "since", "shards")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     BACKUP_ID_FIELD_NUMBER: _ClassVar[int]
     PREFIX_FIELD_NUMBER: _ClassVar[int]
     UNRESOLVED_FIELD_NUMBER: _ClassVar[int]
+    SINCE_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     backup_id: int
     prefix: bytes
     unresolved: _containers.RepeatedCompositeFieldContainer[_two_phase_commit_pb2.TransactionId]
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., backup_id: _Optional[int] = ..., prefix: _Optional[bytes] = ..., unresolved: _Optional[_Iterable[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]]] = ...) -> None: ...
+    since: _containers.RepeatedScalarFieldContainer[int]
+    shards: int
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., backup_id: _Optional[int] = ..., prefix: _Optional[bytes] = ..., unresolved: _Optional[_Iterable[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]]] = ..., since: _Optional[_Iterable[int]] = ..., shards: _Optional[int] = ...) -> None: ...
 
 class CommittedTransaction(_message.Message):
     __slots__ = ("transaction", "succeeded", "committed_at")
@@ -69,7 +73,7 @@ class SnapshotVotes(_message.Message):
     def __init__(self, votes: _Optional[_Iterable[_Union[SnapshotVote, _Mapping]]] = ...) -> None: ...
 
 class ResumeCommitsResponse(_message.Message):
-    __slots__ = ("message", "applied", "commits", "pending_eventual", "held_us", "sequence_offset", "votes")
+    __slots__ = ("message", "applied", "commits", "pending_eventual", "held_us", "sequence_offset", "votes", "lease_times_ms")
     class AppliedEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -84,6 +88,13 @@ class ResumeCommitsResponse(_message.Message):
         key: int
         value: SnapshotVotes
         def __init__(self, key: _Optional[int] = ..., value: _Optional[_Union[SnapshotVotes, _Mapping]] = ...) -> None: ...
+    class LeaseTimesMsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     APPLIED_FIELD_NUMBER: _ClassVar[int]
     COMMITS_FIELD_NUMBER: _ClassVar[int]
@@ -91,6 +102,7 @@ class ResumeCommitsResponse(_message.Message):
     HELD_US_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_OFFSET_FIELD_NUMBER: _ClassVar[int]
     VOTES_FIELD_NUMBER: _ClassVar[int]
+    LEASE_TIMES_MS_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     applied: _containers.ScalarMap[int, int]
     commits: _containers.RepeatedCompositeFieldContainer[CommittedTransaction]
@@ -98,7 +110,8 @@ class ResumeCommitsResponse(_message.Message):
     held_us: int
     sequence_offset: int
     votes: _containers.MessageMap[int, SnapshotVotes]
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., applied: _Optional[_Mapping[int, int]] = ..., commits: _Optional[_Iterable[_Union[CommittedTransaction, _Mapping]]] = ..., pending_eventual: _Optional[int] = ..., held_us: _Optional[int] = ..., sequence_offset: _Optional[int] = ..., votes: _Optional[_Mapping[int, SnapshotVotes]] = ...) -> None: ...
+    lease_times_ms: _containers.ScalarMap[int, int]
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., applied: _Optional[_Mapping[int, int]] = ..., commits: _Optional[_Iterable[_Union[CommittedTransaction, _Mapping]]] = ..., pending_eventual: _Optional[int] = ..., held_us: _Optional[int] = ..., sequence_offset: _Optional[int] = ..., votes: _Optional[_Mapping[int, SnapshotVotes]] = ..., lease_times_ms: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class ReadSnapshotRequest(_message.Message):
     __slots__ = ("message", "read", "commits")

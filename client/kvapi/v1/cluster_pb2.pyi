@@ -71,7 +71,7 @@ class ShardPlacement(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., leader: _Optional[str] = ..., term: _Optional[int] = ..., replicas: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class TopologyResponse(_message.Message):
-    __slots__ = ("epoch", "cluster_id", "members", "shards", "key_hash", "hlc", "warnings", "copies", "hosts", "split_target", "earlier_shards")
+    __slots__ = ("epoch", "cluster_id", "members", "shards", "key_hash", "hlc", "warnings", "copies", "hosts", "split_target", "earlier_shards", "generation")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
@@ -83,6 +83,7 @@ class TopologyResponse(_message.Message):
     HOSTS_FIELD_NUMBER: _ClassVar[int]
     SPLIT_TARGET_FIELD_NUMBER: _ClassVar[int]
     EARLIER_SHARDS_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     cluster_id: str
     members: _containers.RepeatedCompositeFieldContainer[Member]
@@ -94,7 +95,8 @@ class TopologyResponse(_message.Message):
     hosts: int
     split_target: int
     earlier_shards: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, epoch: _Optional[int] = ..., cluster_id: _Optional[str] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardPlacement, _Mapping]]] = ..., key_hash: _Optional[str] = ..., hlc: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ..., copies: _Optional[int] = ..., hosts: _Optional[int] = ..., split_target: _Optional[int] = ..., earlier_shards: _Optional[_Iterable[int]] = ...) -> None: ...
+    generation: int
+    def __init__(self, epoch: _Optional[int] = ..., cluster_id: _Optional[str] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardPlacement, _Mapping]]] = ..., key_hash: _Optional[str] = ..., hlc: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ..., copies: _Optional[int] = ..., hosts: _Optional[int] = ..., split_target: _Optional[int] = ..., earlier_shards: _Optional[_Iterable[int]] = ..., generation: _Optional[int] = ...) -> None: ...
 
 class Member(_message.Message):
     __slots__ = ("name", "address", "state", "incarnation", "uid", "phi", "last_heard_ms", "advertised_address", "degraded", "recently_degraded", "cordoned")
@@ -206,7 +208,7 @@ class GossipedPeer(_message.Message):
     def __init__(self, suspected_by: _Optional[str] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("node", "unreachable_peers", "broken_links", "gossiped_peers", "etcd_ports", "accepts_anonymous", "version", "uptime_ms", "shards", "log_size_bytes", "store_size_bytes", "free_bytes", "memory_bytes", "out_of_space", "transport", "certificate_expires_s", "damaged_shards", "restoring", "split_restore", "certificate_warning", "certificate_critical", "store_used_bytes", "store_limit_bytes", "store_full", "store_full_reason", "compaction", "compiled", "snapshots", "handoff_eventual", "episodes")
+    __slots__ = ("node", "unreachable_peers", "broken_links", "gossiped_peers", "etcd_ports", "accepts_anonymous", "version", "uptime_ms", "shards", "log_size_bytes", "store_size_bytes", "free_bytes", "memory_bytes", "out_of_space", "transport", "certificate_expires_s", "damaged_shards", "restoring", "split_restore", "certificate_warning", "certificate_critical", "store_used_bytes", "store_limit_bytes", "store_full", "store_full_reason", "compaction", "compiled", "snapshots", "handoff_eventual", "episodes", "last_backup_s", "last_cut_s")
     class UnreachablePeersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -258,6 +260,8 @@ class StatusResponse(_message.Message):
     SNAPSHOTS_FIELD_NUMBER: _ClassVar[int]
     HANDOFF_EVENTUAL_FIELD_NUMBER: _ClassVar[int]
     EPISODES_FIELD_NUMBER: _ClassVar[int]
+    LAST_BACKUP_S_FIELD_NUMBER: _ClassVar[int]
+    LAST_CUT_S_FIELD_NUMBER: _ClassVar[int]
     node: Member
     unreachable_peers: _containers.ScalarMap[str, str]
     broken_links: _containers.RepeatedScalarFieldContainer[str]
@@ -288,7 +292,9 @@ class StatusResponse(_message.Message):
     snapshots: _containers.RepeatedCompositeFieldContainer[SnapshotStatus]
     handoff_eventual: int
     episodes: _containers.RepeatedCompositeFieldContainer[_observability_pb2.Episode]
-    def __init__(self, node: _Optional[_Union[Member, _Mapping]] = ..., unreachable_peers: _Optional[_Mapping[str, str]] = ..., broken_links: _Optional[_Iterable[str]] = ..., gossiped_peers: _Optional[_Mapping[str, GossipedPeer]] = ..., etcd_ports: _Optional[_Mapping[str, EtcdPortStatus]] = ..., accepts_anonymous: bool = ..., version: _Optional[str] = ..., uptime_ms: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., log_size_bytes: _Optional[int] = ..., store_size_bytes: _Optional[int] = ..., free_bytes: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., out_of_space: bool = ..., transport: _Optional[str] = ..., certificate_expires_s: _Optional[int] = ..., damaged_shards: _Optional[_Iterable[int]] = ..., restoring: bool = ..., split_restore: _Optional[str] = ..., certificate_warning: _Optional[str] = ..., certificate_critical: bool = ..., store_used_bytes: _Optional[int] = ..., store_limit_bytes: _Optional[int] = ..., store_full: bool = ..., store_full_reason: _Optional[str] = ..., compaction: _Optional[_Union[CompactionStatus, _Mapping]] = ..., compiled: bool = ..., snapshots: _Optional[_Iterable[_Union[SnapshotStatus, _Mapping]]] = ..., handoff_eventual: _Optional[int] = ..., episodes: _Optional[_Iterable[_Union[_observability_pb2.Episode, _Mapping]]] = ...) -> None: ...
+    last_backup_s: int
+    last_cut_s: int
+    def __init__(self, node: _Optional[_Union[Member, _Mapping]] = ..., unreachable_peers: _Optional[_Mapping[str, str]] = ..., broken_links: _Optional[_Iterable[str]] = ..., gossiped_peers: _Optional[_Mapping[str, GossipedPeer]] = ..., etcd_ports: _Optional[_Mapping[str, EtcdPortStatus]] = ..., accepts_anonymous: bool = ..., version: _Optional[str] = ..., uptime_ms: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., log_size_bytes: _Optional[int] = ..., store_size_bytes: _Optional[int] = ..., free_bytes: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., out_of_space: bool = ..., transport: _Optional[str] = ..., certificate_expires_s: _Optional[int] = ..., damaged_shards: _Optional[_Iterable[int]] = ..., restoring: bool = ..., split_restore: _Optional[str] = ..., certificate_warning: _Optional[str] = ..., certificate_critical: bool = ..., store_used_bytes: _Optional[int] = ..., store_limit_bytes: _Optional[int] = ..., store_full: bool = ..., store_full_reason: _Optional[str] = ..., compaction: _Optional[_Union[CompactionStatus, _Mapping]] = ..., compiled: bool = ..., snapshots: _Optional[_Iterable[_Union[SnapshotStatus, _Mapping]]] = ..., handoff_eventual: _Optional[int] = ..., episodes: _Optional[_Iterable[_Union[_observability_pb2.Episode, _Mapping]]] = ..., last_backup_s: _Optional[int] = ..., last_cut_s: _Optional[int] = ...) -> None: ...
 
 class SnapshotStatus(_message.Message):
     __slots__ = ("shard", "follower", "sent_rows", "total_rows", "sent_bytes", "elapsed_ms", "remaining_ms", "installing", "waiting", "queued")

@@ -18,7 +18,7 @@ from kvapi.v1 import cluster_pb2 as kvapi_dot_v1_dot_cluster__pb2
 from kvapi.v1 import message_pb2 as kvapi_dot_v1_dot_message__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16kvapi/v1/members.proto\x12\x08kvapi.v1\x1a\x15kvapi/v1/access.proto\x1a\x15kvapi/v1/backup.proto\x1a\x16kvapi/v1/cluster.proto\x1a\x16kvapi/v1/message.proto\"{\n\tMapMember\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0b\n\x03uid\x18\x03 \x01(\t\x12\x0c\n\x04zone\x18\x04 \x01(\t\x12\"\n\x04plan\x18\x05 \x01(\x0e\x32\x14.kvapi.v1.MemberPlan\x12\x10\n\x08\x63ordoned\x18\x06 \x01(\x08\"-\n\x08Replicas\x12\x0e\n\x06voters\x18\x01 \x03(\t\x12\x11\n\tfollowers\x18\x02 \x03(\t\"M\n\x08MapShard\x12\x1f\n\x03now\x18\x01 \x01(\x0b\x32\x12.kvapi.v1.Replicas\x12 \n\x04next\x18\x02 \x01(\x0b\x32\x12.kvapi.v1.Replicas\"\xa3\x03\n\nClusterMap\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x0f\n\x07history\x18\x02 \x01(\x06\x12\x0e\n\x06\x63opies\x18\x03 \x01(\r\x12\r\n\x05level\x18\x04 \x01(\r\x12$\n\x07members\x18\x05 \x03(\x0b\x32\x13.kvapi.v1.MapMember\x12\"\n\x06shards\x18\x06 \x03(\x0b\x32\x12.kvapi.v1.MapShard\x12\r\n\x05taken\x18\x07 \x03(\t\x12%\n\x06\x61\x63\x63\x65ss\x18\x08 \x01(\x0b\x32\x15.kvapi.v1.AccessRules\x12\x11\n\trestoring\x18\t \x01(\x08\x12\x13\n\x0bleader_zone\x18\n \x01(\t\x12\x18\n\x10restored_members\x18\x14 \x03(\t\x12\x18\n\x10has_lost_history\x18\x15 \x01(\x08\x12\x15\n\rlast_backup_s\x18< \x01(\x04\x12%\n\x05split\x18\x16 \x01(\x0b\x32\x16.kvapi.v1.RunningSplit\x12\'\n\x06splits\x18\x17 \x03(\x0b\x32\x17.kvapi.v1.FinishedSplit\x12\x13\n\x0bsplit_error\x18\x18 \x01(\t\"1\n\x0cRunningSplit\x12\x0e\n\x06shards\x18\x01 \x01(\r\x12\x11\n\tis_frozen\x18\x02 \x01(\x08\"t\n\rFinishedSplit\x12\x15\n\rshards_before\x18\x01 \x01(\r\x12\x14\n\x0cshards_after\x18\x02 \x01(\r\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x13\n\x0b\x66irst_index\x18\x04 \x01(\x04\x12\x12\n\nfirst_term\x18\x05 \x01(\x04\"\x8b\x01\n\x10SplitStepRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12!\n\x04step\x18\x02 \x01(\x0e\x32\x13.kvapi.v1.SplitStep\x12\x0e\n\x06shards\x18\x03 \x01(\r\x12\r\n\x05\x65poch\x18\x04 \x01(\x04\x12\x11\n\twithin_ms\x18\x05 \x01(\r\"^\n\tSplitVote\x12\r\n\x05shard\x18\x01 \x01(\r\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x0c\n\x04term\x18\x03 \x01(\x04\x12\x12\n\nstate_hash\x18\x04 \x01(\x06\x12\x11\n\tis_leader\x18\x05 \x01(\x08\"\x86\x01\n\x11SplitStepResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12)\n\x08progress\x18\x02 \x01(\x0b\x32\x17.kvapi.v1.SplitProgress\x12\"\n\x05votes\x18\x03 \x03(\x0b\x32\x13.kvapi.v1.SplitVote\"K\n\x0e\x43lusterCommand\x12\x16\n\x0e\x65xpected_epoch\x18\x01 \x01(\x04\x12!\n\x03map\x18\x02 \x01(\x0b\x32\x14.kvapi.v1.ClusterMap\"\x9a\x01\n\x0bJoinRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0c\n\x04zone\x18\x03 \x01(\t\x12!\n\x03map\x18\x05 \x01(\x0b\x32\x14.kvapi.v1.ClusterMap\x12\x15\n\rprepare_level\x18\x06 \x01(\rJ\x04\x08\x04\x10\x05R\x08\x66ounding\"\x88\x01\n\x0cJoinResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x10\n\x08\x66ounding\x18\x02 \x01(\t\x12!\n\x03map\x18\x03 \x01(\x0b\x32\x14.kvapi.v1.ClusterMap\x12\x0c\n\x04zone\x18\x04 \x01(\t\x12\x11\n\tlevel_max\x18\x05 \x01(\r\"E\n\tAdmission\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0b\n\x03uid\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\x0c\n\x04zone\x18\x04 \x01(\t\"^\n\x05Moved\x12\r\n\x05shard\x18\x01 \x01(\r\x12$\n\x08replicas\x18\x02 \x01(\x0b\x32\x12.kvapi.v1.Replicas\x12\x11\n\tabandoned\x18\x03 \x01(\x08\x12\r\n\x05\x65poch\x18\x04 \x01(\x04\"\xfe\x02\n\rChangeRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12.\n\x04wish\x18\x02 \x01(\x0b\x32\x1e.kvapi.v1.ChangeMembersRequestH\x00\x12(\n\tadmission\x18\x03 \x01(\x0b\x32\x13.kvapi.v1.AdmissionH\x00\x12 \n\x05moved\x18\x04 \x01(\x0b\x32\x0f.kvapi.v1.MovedH\x00\x12\x12\n\x08\x64\x65parted\x18\x05 \x01(\tH\x00\x12/\n\x06\x61\x63\x63\x65ss\x18\x06 \x01(\x0b\x32\x1d.kvapi.v1.ChangeAccessRequestH\x00\x12*\n\x0bnew_address\x18\x0c \x01(\x0b\x32\x13.kvapi.v1.AdmissionH\x00\x12/\n\x06\x62\x61\x63kup\x18< \x01(\x0b\x32\x1d.kvapi.v1.RecordBackupRequestH\x00\x12!\n\x02\x62y\x18\x07 \x01(\x0b\x32\x15.kvapi.v1.AccessTokenB\x08\n\x06\x63hange\"\x95\x01\n\x0e\x43hangeResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12/\n\x06\x61nswer\x18\x02 \x01(\x0b\x32\x1f.kvapi.v1.ChangeMembersResponse\x12.\n\x06\x61\x63\x63\x65ss\x18\x03 \x01(\x0b\x32\x1e.kvapi.v1.ChangeAccessResponse*h\n\tSplitStep\x12\x1a\n\x16SPLIT_STEP_UNSPECIFIED\x10\x00\x12\x14\n\x10SPLIT_STEP_FLUSH\x10\x01\x12\x14\n\x10SPLIT_STEP_DRAIN\x10\x02\x12\x13\n\x0fSPLIT_STEP_VOTE\x10\x03\x32\xbf\x01\n\x07Members\x12\x35\n\x04Join\x12\x15.kvapi.v1.JoinRequest\x1a\x16.kvapi.v1.JoinResponse\x12;\n\x06\x43hange\x12\x17.kvapi.v1.ChangeRequest\x1a\x18.kvapi.v1.ChangeResponse\x12@\n\x05Split\x12\x1a.kvapi.v1.SplitStepRequest\x1a\x1b.kvapi.v1.SplitStepResponseB,\n\x0fkvnode.kvapi.v1P\x01Z\x17kvnode/kvapi/v1;kvapiv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16kvapi/v1/members.proto\x12\x08kvapi.v1\x1a\x15kvapi/v1/access.proto\x1a\x15kvapi/v1/backup.proto\x1a\x16kvapi/v1/cluster.proto\x1a\x16kvapi/v1/message.proto\"{\n\tMapMember\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0b\n\x03uid\x18\x03 \x01(\t\x12\x0c\n\x04zone\x18\x04 \x01(\t\x12\"\n\x04plan\x18\x05 \x01(\x0e\x32\x14.kvapi.v1.MemberPlan\x12\x10\n\x08\x63ordoned\x18\x06 \x01(\x08\"-\n\x08Replicas\x12\x0e\n\x06voters\x18\x01 \x03(\t\x12\x11\n\tfollowers\x18\x02 \x03(\t\"M\n\x08MapShard\x12\x1f\n\x03now\x18\x01 \x01(\x0b\x32\x12.kvapi.v1.Replicas\x12 \n\x04next\x18\x02 \x01(\x0b\x32\x12.kvapi.v1.Replicas\"\xb7\x03\n\nClusterMap\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x0f\n\x07history\x18\x02 \x01(\x06\x12\x0e\n\x06\x63opies\x18\x03 \x01(\r\x12\r\n\x05level\x18\x04 \x01(\r\x12$\n\x07members\x18\x05 \x03(\x0b\x32\x13.kvapi.v1.MapMember\x12\"\n\x06shards\x18\x06 \x03(\x0b\x32\x12.kvapi.v1.MapShard\x12\r\n\x05taken\x18\x07 \x03(\t\x12%\n\x06\x61\x63\x63\x65ss\x18\x08 \x01(\x0b\x32\x15.kvapi.v1.AccessRules\x12\x11\n\trestoring\x18\t \x01(\x08\x12\x13\n\x0bleader_zone\x18\n \x01(\t\x12\x18\n\x10restored_members\x18\x14 \x03(\t\x12\x18\n\x10has_lost_history\x18\x15 \x01(\x08\x12\x15\n\rlast_backup_s\x18< \x01(\x04\x12\x12\n\nlast_cut_s\x18= \x01(\x04\x12%\n\x05split\x18\x16 \x01(\x0b\x32\x16.kvapi.v1.RunningSplit\x12\'\n\x06splits\x18\x17 \x03(\x0b\x32\x17.kvapi.v1.FinishedSplit\x12\x13\n\x0bsplit_error\x18\x18 \x01(\t\"1\n\x0cRunningSplit\x12\x0e\n\x06shards\x18\x01 \x01(\r\x12\x11\n\tis_frozen\x18\x02 \x01(\x08\"t\n\rFinishedSplit\x12\x15\n\rshards_before\x18\x01 \x01(\r\x12\x14\n\x0cshards_after\x18\x02 \x01(\r\x12\r\n\x05\x65poch\x18\x03 \x01(\x04\x12\x13\n\x0b\x66irst_index\x18\x04 \x01(\x04\x12\x12\n\nfirst_term\x18\x05 \x01(\x04\"\x8b\x01\n\x10SplitStepRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12!\n\x04step\x18\x02 \x01(\x0e\x32\x13.kvapi.v1.SplitStep\x12\x0e\n\x06shards\x18\x03 \x01(\r\x12\r\n\x05\x65poch\x18\x04 \x01(\x04\x12\x11\n\twithin_ms\x18\x05 \x01(\r\"^\n\tSplitVote\x12\r\n\x05shard\x18\x01 \x01(\r\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x0c\n\x04term\x18\x03 \x01(\x04\x12\x12\n\nstate_hash\x18\x04 \x01(\x06\x12\x11\n\tis_leader\x18\x05 \x01(\x08\"\x86\x01\n\x11SplitStepResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12)\n\x08progress\x18\x02 \x01(\x0b\x32\x17.kvapi.v1.SplitProgress\x12\"\n\x05votes\x18\x03 \x03(\x0b\x32\x13.kvapi.v1.SplitVote\"K\n\x0e\x43lusterCommand\x12\x16\n\x0e\x65xpected_epoch\x18\x01 \x01(\x04\x12!\n\x03map\x18\x02 \x01(\x0b\x32\x14.kvapi.v1.ClusterMap\"\x9a\x01\n\x0bJoinRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0c\n\x04zone\x18\x03 \x01(\t\x12!\n\x03map\x18\x05 \x01(\x0b\x32\x14.kvapi.v1.ClusterMap\x12\x15\n\rprepare_level\x18\x06 \x01(\rJ\x04\x08\x04\x10\x05R\x08\x66ounding\"\x88\x01\n\x0cJoinResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x10\n\x08\x66ounding\x18\x02 \x01(\t\x12!\n\x03map\x18\x03 \x01(\x0b\x32\x14.kvapi.v1.ClusterMap\x12\x0c\n\x04zone\x18\x04 \x01(\t\x12\x11\n\tlevel_max\x18\x05 \x01(\r\"E\n\tAdmission\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0b\n\x03uid\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\x0c\n\x04zone\x18\x04 \x01(\t\"^\n\x05Moved\x12\r\n\x05shard\x18\x01 \x01(\r\x12$\n\x08replicas\x18\x02 \x01(\x0b\x32\x12.kvapi.v1.Replicas\x12\x11\n\tabandoned\x18\x03 \x01(\x08\x12\r\n\x05\x65poch\x18\x04 \x01(\x04\"\xfe\x02\n\rChangeRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12.\n\x04wish\x18\x02 \x01(\x0b\x32\x1e.kvapi.v1.ChangeMembersRequestH\x00\x12(\n\tadmission\x18\x03 \x01(\x0b\x32\x13.kvapi.v1.AdmissionH\x00\x12 \n\x05moved\x18\x04 \x01(\x0b\x32\x0f.kvapi.v1.MovedH\x00\x12\x12\n\x08\x64\x65parted\x18\x05 \x01(\tH\x00\x12/\n\x06\x61\x63\x63\x65ss\x18\x06 \x01(\x0b\x32\x1d.kvapi.v1.ChangeAccessRequestH\x00\x12*\n\x0bnew_address\x18\x0c \x01(\x0b\x32\x13.kvapi.v1.AdmissionH\x00\x12/\n\x06\x62\x61\x63kup\x18< \x01(\x0b\x32\x1d.kvapi.v1.RecordBackupRequestH\x00\x12!\n\x02\x62y\x18\x07 \x01(\x0b\x32\x15.kvapi.v1.AccessTokenB\x08\n\x06\x63hange\"\x95\x01\n\x0e\x43hangeResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12/\n\x06\x61nswer\x18\x02 \x01(\x0b\x32\x1f.kvapi.v1.ChangeMembersResponse\x12.\n\x06\x61\x63\x63\x65ss\x18\x03 \x01(\x0b\x32\x1e.kvapi.v1.ChangeAccessResponse*h\n\tSplitStep\x12\x1a\n\x16SPLIT_STEP_UNSPECIFIED\x10\x00\x12\x14\n\x10SPLIT_STEP_FLUSH\x10\x01\x12\x14\n\x10SPLIT_STEP_DRAIN\x10\x02\x12\x13\n\x0fSPLIT_STEP_VOTE\x10\x03\x32\xbf\x01\n\x07Members\x12\x35\n\x04Join\x12\x15.kvapi.v1.JoinRequest\x1a\x16.kvapi.v1.JoinResponse\x12;\n\x06\x43hange\x12\x17.kvapi.v1.ChangeRequest\x1a\x18.kvapi.v1.ChangeResponse\x12@\n\x05Split\x12\x1a.kvapi.v1.SplitStepRequest\x1a\x1b.kvapi.v1.SplitStepResponseB,\n\x0fkvnode.kvapi.v1P\x01Z\x17kvnode/kvapi/v1;kvapiv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -26,8 +26,8 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvapi.v1.members_pb2', _glo
 if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['DESCRIPTOR']._options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\017kvnode.kvapi.v1P\001Z\027kvnode/kvapi/v1;kvapiv1'
-  _globals['_SPLITSTEP']._serialized_start=2424
-  _globals['_SPLITSTEP']._serialized_end=2528
+  _globals['_SPLITSTEP']._serialized_start=2444
+  _globals['_SPLITSTEP']._serialized_end=2548
   _globals['_MAPMEMBER']._serialized_start=130
   _globals['_MAPMEMBER']._serialized_end=253
   _globals['_REPLICAS']._serialized_start=255
@@ -35,31 +35,31 @@ if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['_MAPSHARD']._serialized_start=302
   _globals['_MAPSHARD']._serialized_end=379
   _globals['_CLUSTERMAP']._serialized_start=382
-  _globals['_CLUSTERMAP']._serialized_end=801
-  _globals['_RUNNINGSPLIT']._serialized_start=803
-  _globals['_RUNNINGSPLIT']._serialized_end=852
-  _globals['_FINISHEDSPLIT']._serialized_start=854
-  _globals['_FINISHEDSPLIT']._serialized_end=970
-  _globals['_SPLITSTEPREQUEST']._serialized_start=973
-  _globals['_SPLITSTEPREQUEST']._serialized_end=1112
-  _globals['_SPLITVOTE']._serialized_start=1114
-  _globals['_SPLITVOTE']._serialized_end=1208
-  _globals['_SPLITSTEPRESPONSE']._serialized_start=1211
-  _globals['_SPLITSTEPRESPONSE']._serialized_end=1345
-  _globals['_CLUSTERCOMMAND']._serialized_start=1347
-  _globals['_CLUSTERCOMMAND']._serialized_end=1422
-  _globals['_JOINREQUEST']._serialized_start=1425
-  _globals['_JOINREQUEST']._serialized_end=1579
-  _globals['_JOINRESPONSE']._serialized_start=1582
-  _globals['_JOINRESPONSE']._serialized_end=1718
-  _globals['_ADMISSION']._serialized_start=1720
-  _globals['_ADMISSION']._serialized_end=1789
-  _globals['_MOVED']._serialized_start=1791
-  _globals['_MOVED']._serialized_end=1885
-  _globals['_CHANGEREQUEST']._serialized_start=1888
-  _globals['_CHANGEREQUEST']._serialized_end=2270
-  _globals['_CHANGERESPONSE']._serialized_start=2273
-  _globals['_CHANGERESPONSE']._serialized_end=2422
-  _globals['_MEMBERS']._serialized_start=2531
-  _globals['_MEMBERS']._serialized_end=2722
+  _globals['_CLUSTERMAP']._serialized_end=821
+  _globals['_RUNNINGSPLIT']._serialized_start=823
+  _globals['_RUNNINGSPLIT']._serialized_end=872
+  _globals['_FINISHEDSPLIT']._serialized_start=874
+  _globals['_FINISHEDSPLIT']._serialized_end=990
+  _globals['_SPLITSTEPREQUEST']._serialized_start=993
+  _globals['_SPLITSTEPREQUEST']._serialized_end=1132
+  _globals['_SPLITVOTE']._serialized_start=1134
+  _globals['_SPLITVOTE']._serialized_end=1228
+  _globals['_SPLITSTEPRESPONSE']._serialized_start=1231
+  _globals['_SPLITSTEPRESPONSE']._serialized_end=1365
+  _globals['_CLUSTERCOMMAND']._serialized_start=1367
+  _globals['_CLUSTERCOMMAND']._serialized_end=1442
+  _globals['_JOINREQUEST']._serialized_start=1445
+  _globals['_JOINREQUEST']._serialized_end=1599
+  _globals['_JOINRESPONSE']._serialized_start=1602
+  _globals['_JOINRESPONSE']._serialized_end=1738
+  _globals['_ADMISSION']._serialized_start=1740
+  _globals['_ADMISSION']._serialized_end=1809
+  _globals['_MOVED']._serialized_start=1811
+  _globals['_MOVED']._serialized_end=1905
+  _globals['_CHANGEREQUEST']._serialized_start=1908
+  _globals['_CHANGEREQUEST']._serialized_end=2290
+  _globals['_CHANGERESPONSE']._serialized_start=2293
+  _globals['_CHANGERESPONSE']._serialized_end=2442
+  _globals['_MEMBERS']._serialized_start=2551
+  _globals['_MEMBERS']._serialized_end=2742
 # @@protoc_insertion_point(module_scope)

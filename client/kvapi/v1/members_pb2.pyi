@@ -54,7 +54,7 @@ class MapShard(_message.Message):
     def __init__(self, now: _Optional[_Union[Replicas, _Mapping]] = ..., next: _Optional[_Union[Replicas, _Mapping]] = ...) -> None: ...
 
 class ClusterMap(_message.Message):
-    __slots__ = ("epoch", "history", "copies", "level", "members", "shards", "taken", "access", "restoring", "leader_zone", "restored_members", "has_lost_history", "last_backup_s", "split", "splits", "split_error")
+    __slots__ = ("epoch", "history", "copies", "level", "members", "shards", "taken", "access", "restoring", "leader_zone", "restored_members", "has_lost_history", "last_backup_s", "last_cut_s", "split", "splits", "split_error")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     COPIES_FIELD_NUMBER: _ClassVar[int]
@@ -68,6 +68,7 @@ class ClusterMap(_message.Message):
     RESTORED_MEMBERS_FIELD_NUMBER: _ClassVar[int]
     HAS_LOST_HISTORY_FIELD_NUMBER: _ClassVar[int]
     LAST_BACKUP_S_FIELD_NUMBER: _ClassVar[int]
+    LAST_CUT_S_FIELD_NUMBER: _ClassVar[int]
     SPLIT_FIELD_NUMBER: _ClassVar[int]
     SPLITS_FIELD_NUMBER: _ClassVar[int]
     SPLIT_ERROR_FIELD_NUMBER: _ClassVar[int]
@@ -84,10 +85,11 @@ class ClusterMap(_message.Message):
     restored_members: _containers.RepeatedScalarFieldContainer[str]
     has_lost_history: bool
     last_backup_s: int
+    last_cut_s: int
     split: RunningSplit
     splits: _containers.RepeatedCompositeFieldContainer[FinishedSplit]
     split_error: str
-    def __init__(self, epoch: _Optional[int] = ..., history: _Optional[int] = ..., copies: _Optional[int] = ..., level: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MapMember, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[MapShard, _Mapping]]] = ..., taken: _Optional[_Iterable[str]] = ..., access: _Optional[_Union[_access_pb2.AccessRules, _Mapping]] = ..., restoring: bool = ..., leader_zone: _Optional[str] = ..., restored_members: _Optional[_Iterable[str]] = ..., has_lost_history: bool = ..., last_backup_s: _Optional[int] = ..., split: _Optional[_Union[RunningSplit, _Mapping]] = ..., splits: _Optional[_Iterable[_Union[FinishedSplit, _Mapping]]] = ..., split_error: _Optional[str] = ...) -> None: ...
+    def __init__(self, epoch: _Optional[int] = ..., history: _Optional[int] = ..., copies: _Optional[int] = ..., level: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MapMember, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[MapShard, _Mapping]]] = ..., taken: _Optional[_Iterable[str]] = ..., access: _Optional[_Union[_access_pb2.AccessRules, _Mapping]] = ..., restoring: bool = ..., leader_zone: _Optional[str] = ..., restored_members: _Optional[_Iterable[str]] = ..., has_lost_history: bool = ..., last_backup_s: _Optional[int] = ..., last_cut_s: _Optional[int] = ..., split: _Optional[_Union[RunningSplit, _Mapping]] = ..., splits: _Optional[_Iterable[_Union[FinishedSplit, _Mapping]]] = ..., split_error: _Optional[str] = ...) -> None: ...
 
 class RunningSplit(_message.Message):
     __slots__ = ("shards", "is_frozen")

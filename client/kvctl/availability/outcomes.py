@@ -11,8 +11,9 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from kvapi.v1 import cluster_pb2, kv_pb2, observability_pb2
+from kvcommon.times import time_text
 from kvctl.availability.model import Availability, SuccessRate
-from kvctl.cli.format import enum_name, time_text
+from kvctl.cli.format import enum_name
 from kvctl.traces.format import join_names
 
 ANSWERS: Final = (

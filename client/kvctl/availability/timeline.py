@@ -9,9 +9,9 @@ from collections.abc import Iterable
 from enum import IntEnum
 from typing import NamedTuple
 
+from kvcommon.times import time_text
 from kvctl.availability.intervals import Interval, Intervals
 from kvctl.availability.model import Availability, NodeAvailability, Outage, ShardAvailability
-from kvctl.cli.format import time_text
 
 
 class Cell(IntEnum):

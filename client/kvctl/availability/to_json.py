@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from kvcommon.times import time_text
 from kvctl.availability.intervals import Interval, Intervals
 from kvctl.availability.model import (
     Availability,
@@ -14,7 +15,6 @@ from kvctl.availability.model import (
     ShardAvailability,
     SuccessRate,
 )
-from kvctl.cli.format import time_text
 
 
 def as_json(found: Availability) -> dict[str, Any]:

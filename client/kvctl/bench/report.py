@@ -11,6 +11,7 @@ from dataclasses import asdict
 from functools import partial
 from typing import Any
 
+from kvcommon.times import time_text
 from kvctl.bench.format import (
     data_text,
     duration_ms_text,
@@ -28,7 +29,7 @@ from kvctl.bench.plan import Plan
 from kvctl.bench.results import KindResult, Recorder
 from kvctl.bench.samples import INTERRUPTED, microseconds
 from kvctl.cli.errors import CODES_BY_REASON, ExitCode
-from kvctl.cli.format import count_text, time_text
+from kvctl.cli.format import count_text
 from kvctl.cli.output import Part, Renderable, Result
 from kvctl.cli.table import Table
 

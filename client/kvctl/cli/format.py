@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Sequence
-from datetime import UTC, datetime
 from typing import Any
+
+from kvcommon.times import time_text
 
 LOWERCASE_ENUMS = ("Role", "Consistency")
 """The enums whose values are shown in lowercase, such as "leader" and "strong"."""
@@ -65,13 +66,6 @@ def enum_name(enum: Any, number: int) -> str:
 def hlc_time(hlc: int) -> str:
     """Format the physical part of an HLC timestamp as ISO 8601 in UTC."""
     return time_text(hlc >> HLC_COUNTER_BITS)
-
-
-def time_text(unix_ms: int) -> str:
-    """Format Unix milliseconds as ISO 8601 in UTC."""
-    return (
-        datetime.fromtimestamp(unix_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-    )
 
 
 def size_text(size_bytes: float) -> str:

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 
 DEFAULT_ENDPOINT = "127.0.0.1:7401"
 TIMEOUT_S = 5.0
+PAUSE_MS = 300
 OPTIONS = "Common options"
 KEYS = "Keys"
 CLUSTER = "Cluster"
@@ -332,6 +333,6 @@ LimitOption = Annotated[
 PauseOption = Annotated[
     int,
     typer.Option(
-        "--pause-ms", min=1, max=300, help="Maximum time in milliseconds to pause commits for the snapshot."
+        "--pause-ms", min=1, max=1_000, help="Maximum time in milliseconds to pause commits for the snapshot."
     ),
 ]

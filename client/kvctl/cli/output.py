@@ -144,6 +144,8 @@ class Result:
     refreshes: bool = False
     """If True, the result replaces the previous one: the screen is cleared, or JSON is printed on one line.
     """
+    is_line: bool = False
+    """If True, the result is one of many, and its JSON is printed on one line."""
     members: Sequence[str] = ()
     """The cluster's members. `parts` then show the names of their nodes instead, unless that is ambiguous."""
 
@@ -151,7 +153,7 @@ class Result:
 def show(result: Result, output: Output) -> None:
     """Print a result in the requested format."""
     if result.data is not None and output is Output.JSON:
-        print(json.dumps(result.data, indent=None if result.refreshes else 2))
+        print(json.dumps(result.data, indent=None if result.refreshes or result.is_line else 2))
     else:
         if result.refreshes:
             clear()

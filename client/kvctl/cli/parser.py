@@ -85,6 +85,29 @@ class Command(TyperCommand):
         return [*options, "--", *positional, *remaining]
 
 
+class GroupWithDefault(Group):
+    """A group whose first command runs if the first argument names no command, as in `kvctl backup PATH`."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        return super().parse_args(ctx, self.with_command(args))
+
+    def with_command(self, args: list[str]) -> list[str]:
+        """Return the arguments with the command's name first, unless they ask for the group's help."""
+        with_value = {
+            name
+            for command in self.commands.values()
+            for parameter in command.params
+            if isinstance(parameter, TyperOption) and not parameter.is_flag
+            for name in parameter.opts
+        }
+        at = 0
+        while at < len(args) and args[at].startswith("-") and args[at] not in ("-", "--"):
+            at += 1 + _needs_next_argument(args[at], with_value)
+        if at < len(args) and args[at] in self.commands:
+            return [args[at], *args[:at], *args[at + 1 :]]
+        return args if args in ([], ["--help"], ["-h"]) else [next(iter(self.commands)), *args]
+
+
 def _needs_next_argument(option: str, options_with_value: Container[str]) -> bool:
     """Return True if the option's value is the next argument, as for `--limit` and `-rn`, but not `-n5`."""
     if option.startswith("--"):

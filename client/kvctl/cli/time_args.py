@@ -2,18 +2,12 @@
 
 from __future__ import annotations
 
-import re
 import time
-from datetime import UTC, datetime
 from typing import NamedTuple
 
+from kvcommon.times import DAY_MS, TIME_FORMS, TIME_OF_DAY, duration_s_of, time_ms_of
 from kvctl.cli.errors import usage
 
-_PART = re.compile(r"(\d+(?:\.\d+)?)(ms|s|min|m|h|d|w)")
-_AGO = re.compile(f"(?:{_PART.pattern})+")
-_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400, "w": 604_800}
-_TIME_OF_DAY = re.compile(r"([01]?[0-9]|2[0-3]):([0-5][0-9])(?::([0-5][0-9]))?")
-_DAY_MS = 86_400_000
 DEFAULT_PERIOD_MS = 3_600_000
 """The length of a period that has only an end, and of the period whose traces kvctl reads by default."""
 
@@ -46,15 +40,15 @@ class Period(NamedTuple):
         to_ms = max(1, parse_time_ms(options[1], self.until, now_s)) if self.until else 0
         if not self.since:
             return Bounds(max(0, to_ms - DEFAULT_PERIOD_MS), to_ms)
-        starts_by_clock, ends_by_clock = (_TIME_OF_DAY.fullmatch(text.strip()) for text in self)
+        starts_by_clock, ends_by_clock = (TIME_OF_DAY.fullmatch(text.strip()) for text in self)
         latest_s = to_ms / 1000 if to_ms and starts_by_clock and not ends_by_clock else now_s
         from_ms = max(0, parse_time_ms(options[0], self.since, latest_s))
         if ends_by_clock and not (starts_by_clock or from_ms < to_ms):
-            to_ms += _DAY_MS
+            to_ms += DAY_MS
         elif ends_by_clock and starts_by_clock:
             # The period may still be running, as 14:00 to 14:30 is at 14:20. Nearly a day is a mix-up.
-            length_ms = (to_ms - from_ms) % _DAY_MS or 60_000
-            to_ms = from_ms + length_ms * (length_ms <= _DAY_MS - DEFAULT_PERIOD_MS)
+            length_ms = (to_ms - from_ms) % DAY_MS or 60_000
+            to_ms = from_ms + length_ms * (length_ms <= DAY_MS - DEFAULT_PERIOD_MS)
         if from_ms >= (to_ms or now_s * 1000):
             end = f"{options[1]} {self.until}" if to_ms else "the present"
             hint = f"for example {options[0]} 2h {options[1]} 1h; times without a zone are UTC"
@@ -62,34 +56,17 @@ class Period(NamedTuple):
         return Bounds(from_ms, to_ms)
 
 
-def _seconds(text: str) -> float:
-    return sum(float(number) * _SECONDS[unit] for number, unit in _PART.findall(text))
-
-
 def parse_duration_ms(option: str, text: str) -> int:
     """Return the milliseconds of a positive duration with a unit, such as "15m"."""
-    duration_ms = _seconds(text) * 1000 if _AGO.fullmatch(text.strip()) else 0
+    duration_ms = (duration_s_of(text) or 0) * 1000
     if not 1 <= duration_ms < 1 << 63:
         raise usage(f"{option} {text}: expected a positive duration", f"for example {option} 15m, 2h or 7d")
     return round(duration_ms)
 
 
 def parse_time_ms(option: str, text: str, now_s: float) -> int:
-    """Return Unix milliseconds for a duration before `now_s`, such as "15m", or for an ISO 8601 time.
-
-    A time of day, such as "02:10", is the latest one up to `now_s`. A time without a zone is UTC, like all
-    times that kvctl prints.
-    """
-    if match := _TIME_OF_DAY.fullmatch(text.strip()):
-        of_day_ms = 1000 * (3600 * int(match[1]) + 60 * int(match[2]) + int(match[3] or 0))
-        return int(now_s * 1000) - (int(now_s * 1000) - of_day_ms) % _DAY_MS
-    if _AGO.fullmatch(text.strip()):
-        return int((now_s - min(_seconds(text), now_s)) * 1000)
-    try:
-        moment = datetime.fromisoformat(text.strip())
-    except ValueError:
+    """Return Unix milliseconds like `time_ms_of`, or raise a usage error that names the option."""
+    if (time_ms := time_ms_of(text, now_s)) is None:
         hint = f"for example {option} 15m, {option} 02:10, {option} 2026-03-01T12:00:00Z"
-        raise usage(
-            f"{option} {text}: expected a duration, a time of day or an ISO 8601 time", hint
-        ) from None
-    return int((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp() * 1000)
+        raise usage(f"{option} {text}: expected {TIME_FORMS}", hint)
+    return time_ms

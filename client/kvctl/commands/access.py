@@ -12,8 +12,8 @@ from typing import Annotated, Any
 
 import typer
 
+from kvcommon.times import time_text
 from kvctl.cli.errors import ExitCode, not_found, usage
-from kvctl.cli.format import time_text
 from kvctl.cli.options import SECURITY, Context, app, command, command_group
 from kvctl.cli.output import Notice, Part, Result
 from kvctl.cli.stdio import read_input, standard_input

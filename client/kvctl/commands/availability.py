@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from kvcommon.times import time_text
 from kvctl.availability.timeline import LABELS, SYMBOLS, Cell, axis, lines
 from kvctl.cli.errors import printable, usage
-from kvctl.cli.format import duration_text, time_text
+from kvctl.cli.format import duration_text
 from kvctl.cli.options import CLUSTER, Context, app, command
 from kvctl.cli.output import Notice, Part, Renderable, Result, note
 from kvctl.cli.stdio import styled

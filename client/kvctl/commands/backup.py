@@ -1,64 +1,98 @@
-"""The `kvctl backup TARGET` and `kvctl backup verify SOURCE` commands."""
+"""The `kvctl backup` commands, which take, verify and inspect backups."""
 
 from __future__ import annotations
 
 import errno
+import math
 import os
 import sys
 import time
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections import Counter, deque
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from kvcommon.atomic_write import descriptor_named
-from kvcommon.backup_storage import Storage, StorageError, locate, read_parts, write_parts
+from kvcommon.backup_storage import Storage, StorageError, locate, write_parts
+from kvcommon.times import time_text
+from kvctl.cli.backup_options import (
+    PREFIX_HELP,
+    AtOption,
+    IdentityOption,
+    KeyspaceOption,
+    SourceArgument,
+    StepTimeout,
+    backup_errors,
+    native_prefix,
+    opened,
+    optional_time_ms,
+)
 from kvctl.cli.errors import CliError, ExitCode, usage
 from kvctl.cli.files import open_output, output_name
-from kvctl.cli.format import count_text, duration_text, size_text, time_text
-from kvctl.cli.options import CLUSTER, Context, PauseOption, app, command, timeout_option
-from kvctl.cli.output import Notice, Result
+from kvctl.cli.format import count_text, duration_text, size_text
+from kvctl.cli.options import CLUSTER, PAUSE_MS, Context, PauseOption, Results, command, command_group
+from kvctl.cli.output import Notice, Part, Result, note, verbatim
+from kvctl.cli.parser import GroupWithDefault
 from kvctl.cli.progress import Progress, track_progress
-from kvctl.cli.stdio import standard_input
+from kvctl.cli.table import Table
+from kvctl.cli.time_args import DEFAULT_PERIOD_MS, parse_duration_ms
 
 if TYPE_CHECKING:
-    from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
+    from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader, BeginBackupRequest
+    from kvcommon.backup_catalog import Cut
     from kvcommon.backup_encryption import Encryption
+    from kvcommon.backup_format import BackupFile
+    from kvctl.remote.backup_stream import BackupStream
 
-EXIT_CODES = {"USAGE": ExitCode.USAGE, "NOT_FOUND": ExitCode.NOT_FOUND, "UNAVAILABLE": ExitCode.UNAVAILABLE}
-"""The exit code for the reason of a `StorageError`. All other reasons are refusals."""
+MIB = 1024 * 1024
 CLOCK_TOLERANCE_S = 60
 ENCRYPT_TO_VARIABLE = "KVCTL_ENCRYPT_TO"
-StepTimeout = Annotated[float | None, timeout_option("Timeout for each step (default: 30).")]
+INTERVAL_MS_MIN = 100
+INTERVAL_MS_MAX = 10_000
+DELTA_STEP_TIMEOUT_S = 3.0
+"""A delta is cheap to take again, so it does not wait long for a node that has failed."""
+PREFIXES_SHOWN_MAX = 50
+PREFIXES_MAX = 100_000
+
+group = command_group(
+    "backup",
+    CLUSTER,
+    "Take, verify and inspect backups. kvctl backup PATH is short for save.",
+    GroupWithDefault,
+)
+RateOption = Annotated[
+    float,
+    typer.Option("--rate", min=0.01, metavar="MIB", help="Maximum rate of a full backup in MiB per second."),
+]
+EncryptOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--encrypt-to",
+        envvar=ENCRYPT_TO_VARIABLE,
+        metavar="KEY",
+        help="Encrypt for this public key of age. Can be repeated.",
+    ),
+]
+PrefixOption = Annotated[str, typer.Option("--prefix", metavar="PREFIX", help=PREFIX_HELP)]
 
 
-@command(app, "backup", panel=CLUSTER, timeout=StepTimeout)
-def backup(
+@command(group, "save", timeout=StepTimeout)
+def save(
     context: Context,
-    arguments: Annotated[
-        list[str],
+    target: Annotated[
+        str,
         typer.Argument(
-            metavar="[verify] PATH",
-            help="A file, a directory, or a URL such as s3://bucket/prefix/; - is standard output or input.",
+            metavar="PATH",
+            help="A file, a directory, or a URL such as s3://bucket/prefix/; - is standard output.",
         ),
     ],
-    rate: Annotated[
-        float,
-        typer.Option("--rate", min=0.01, metavar="MIB", help="Maximum transfer rate in MiB per second."),
-    ] = 16,
-    pause_ms: PauseOption = 50,
-    max_age: Annotated[
-        float | None,
-        typer.Option(
-            "--max-age",
-            min=0,
-            metavar="HOURS",
-            help="With verify, exit with code 1 if the backup is older than this.",
-        ),
-    ] = None,
+    rate: RateOption = 16,
+    pause_ms: PauseOption = PAUSE_MS,
     keep: Annotated[
         int | None,
         typer.Option(
@@ -68,52 +102,89 @@ def backup(
             help="Treat PATH as a directory or prefix, and keep only this many backups there.",
         ),
     ] = None,
-    encrypt_to: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--encrypt-to",
-            envvar=ENCRYPT_TO_VARIABLE,
-            metavar="KEY",
-            help="Encrypt for this public key of age. Can be repeated.",
-        ),
-    ] = None,
-    identity: Annotated[
-        str | None,
-        typer.Option("--identity", metavar="FILE", help="With verify, decrypt with the private key in FILE."),
-    ] = None,
+    encrypt_to: EncryptOption = None,
 ) -> Result:
-    """Save a consistent snapshot of all keys, keyspaces, users and roles, or verify a backup.
+    """Save a consistent snapshot of all keys, keyspaces, users and roles.
 
     The cluster keeps serving during a backup. The backup is read back before it replaces another one. In a
-    directory, or below a URL that ends with a slash, it gets a new name. Use kvnode restore to restore it.
-
-    kvctl backup verify PATH reads a whole backup, or the newest one of a directory or prefix, and summarizes
-    its contents. It exits with code 7 if the backup is corrupt.
+    directory, or below a URL that ends with a slash, it gets a new name. Use kvnode restore to restore it, or
+    kvctl restore for some of its keys.
     """
-    from kvcommon.backup_encryption import Encryption, read_identities
-    from kvcommon.backup_series import find_backup
+    from kvcommon.backup_encryption import Encryption
 
-    try:
-        if arguments[0] == "verify" and len(arguments) == 2 and keep is None:
-            identities = read_identities(identity)
-            source = arguments[1]
-            path, parts = ("-", read_parts(standard_input())) if source == "-" else find_backup(source)
-            return _verify(context, path, parts, identities, max_age)
-        if len(arguments) > 1 or arguments[0] == "verify" or max_age is not None or identity is not None:
-            raise usage(
-                "expected kvctl backup PATH, or kvctl backup verify PATH [--max-age HOURS] [--identity FILE]"
-            )
-        if not encrypt_to and ENCRYPT_TO_VARIABLE in os.environ:
-            raise usage(
-                f"{ENCRYPT_TO_VARIABLE} is empty", "set it to a public key, or unset it for no encryption"
-            )
-        job = _Job(context, rate, pause_ms, Encryption(encrypt_to) if encrypt_to else None)
-        if keep is None and _is_stream(arguments[0]):
-            return _send(job, output_name(arguments[0]))
-        return _store(job, *locate(arguments[0], is_directory=keep is not None), keep)
-    except StorageError as error:
-        code = EXIT_CODES.get(error.reason, ExitCode.REFUSED)
-        raise CliError(code, error.reason, error.message, error.hint) from None
+    public_keys = _public_keys(encrypt_to)
+    with backup_errors():
+        job = _Job(context, rate, pause_ms, Encryption(public_keys) if public_keys else None)
+        if keep is None and _is_stream(target):
+            return _send(job, output_name(target))
+        return _store(job, *locate(target, is_directory=keep is not None), keep)
+
+
+def _public_keys(encrypt_to: list[str] | None) -> list[str]:
+    if not encrypt_to and ENCRYPT_TO_VARIABLE in os.environ:
+        raise usage(
+            f"{ENCRYPT_TO_VARIABLE} is empty", "set it to a public key, or unset it for no encryption"
+        )
+    return encrypt_to or []
+
+
+@command(group, "follow", timeout=StepTimeout)
+def follow(
+    context: Context,
+    target: Annotated[
+        str, typer.Argument(metavar="PATH", help="A directory, or a URL such as s3://bucket/prefix/.")
+    ],
+    keep: Annotated[
+        str | None,
+        typer.Option(
+            "--keep", metavar="DURATION", help="Delete the cuts that are older than this, such as 7d."
+        ),
+    ] = None,
+    interval: Annotated[
+        str, typer.Option("--interval", metavar="DURATION", help="The time between two cuts, up to 10s.")
+    ] = "5s",
+    rate: RateOption = 16,
+    pause_ms: PauseOption = PAUSE_MS,
+    encrypt_to: EncryptOption = None,
+) -> Results:
+    """Take a continuous backup, until the command is stopped.
+
+    It saves a full backup, and then the changes every few seconds. Each of these cuts can be restored with
+    --at. A restarted command continues after the last cut. With -o json, it prints a line for each cut.
+    """
+    from kvctl.recovery.follower import Follower
+    from kvctl.remote.backup_stream import BackupStream, record_backup
+
+    interval_ms = parse_duration_ms("--interval", interval)
+    if not INTERVAL_MS_MIN <= interval_ms <= INTERVAL_MS_MAX:
+        raise usage(
+            f"--interval {interval} is not between 100ms and 10s", "for rarer backups, use kvctl backup save"
+        )
+    for_deltas = replace(context, timeout_option_s=context.timeout_option_s or DELTA_STEP_TIMEOUT_S)
+
+    def begin(request: BeginBackupRequest) -> BackupStream:
+        request.hold_ms = pause_ms
+        return (
+            BackupStream(for_deltas, request, math.inf)
+            if request.since
+            else BackupStream(context, request, rate * MIB)
+        )
+
+    with backup_errors():
+        follower = Follower(
+            storage=locate(target, is_directory=True)[0],
+            begin=begin,
+            record=partial(record_backup, for_deltas),
+            public_keys=_public_keys(encrypt_to),
+            interval_s=interval_ms / 1000,
+            keep_ms=None if keep is None else parse_duration_ms("--keep", keep),
+        )
+        with closing(follower.run()) as events:
+            for kind, text, data in events:
+                part = Notice(f"warning: {text}") if kind in ("gap", "warning") else verbatim(text)
+                yield Result(
+                    {"event": kind, "message": text, **data}, [part] * (kind != "delta"), is_line=True
+                )
 
 
 @dataclass
@@ -128,13 +199,14 @@ class _Job:
     @contextmanager
     def saving(self) -> Iterator[Iterator[bytes]]:
         """Begin the backup, which sets `header`, and provide the bytes to store."""
+        from kvapi.v1.backup_pb2 import BeginBackupRequest
         from kvcommon.backup_format import encode_backup
         from kvctl.remote.backup_stream import BackupStream
 
         self._keyspaces: set[str] = set()
         self._size_bytes = 0
         with (
-            BackupStream(self.context, b"", self.rate * 1024 * 1024, self.pause_ms) as stream,
+            BackupStream(self.context, BeginBackupRequest(hold_ms=self.pause_ms), self.rate * MIB) as stream,
             track_progress("Saving", "key", self.context.as_json, is_logged=True) as self._progress,
         ):
             self._paused_ms = stream.begun.held_us / 1000
@@ -175,6 +247,7 @@ def _send(job: _Job, file: str) -> Result:
 
 def _store(job: _Job, storage: Storage, name: str, keep: int | None) -> Result:
     """Store a backup, read it back, tell the cluster, and prune. An empty `name` adds to a series."""
+    from kvapi.v1.backup_pb2 import RecordBackupRequest
     from kvcommon.backup_series import BackupSeries
     from kvctl.remote.backup_stream import record_backup
 
@@ -190,10 +263,18 @@ def _store(job: _Job, storage: Storage, name: str, keep: int | None) -> Result:
                 raise
         if deleted:
             name, others = _add(job, storage, name)
-        failure = record_backup(job.context, job.header.generation, job.cluster_time_ms)
-        if keep is not None:
-            deleted += BackupSeries(storage).prune(job.header, keep, exempt=name)
-    path = storage.path_of(name)
+        path = storage.path_of(name)
+        record = RecordBackupRequest(generation=job.header.generation, taken_ms=job.cluster_time_ms)
+        failure = record_backup(job.context, record)
+        try:
+            deleted += [] if keep is None else BackupSeries(storage).prune(job.header, keep, exempt=name)
+        except (StorageError, OSError) as error:
+            cause = error.message if isinstance(error, StorageError) else str(error)
+            raise StorageError(
+                error.reason if isinstance(error, StorageError) else "PERMISSION_DENIED",
+                f"the new backup {path} is good, but older ones were not deleted: {cause}",
+                "allow deletions, or omit --keep and let a lifecycle rule of the bucket delete old backups",
+            ) from None
     data, lines = job.summary(path)
     lines += [f"verified {path}", *(f"deleted {old}" for old in deleted)]
     if others and keep is not None:
@@ -209,7 +290,7 @@ def _store(job: _Job, storage: Storage, name: str, keep: int | None) -> Result:
 
 def _add(job: _Job, storage: Storage, name: str) -> tuple[str, list[str]]:
     """Store and verify a backup. Return its name, and the series' backups of other generations."""
-    from kvcommon.backup_series import BackupSeries, mark_verified
+    from kvcommon.backup_series import BackupSeries, mark_verified, open_backup
 
     series = None if name else BackupSeries(storage)
     with ExitStack() as stack:
@@ -218,35 +299,42 @@ def _add(job: _Job, storage: Storage, name: str) -> tuple[str, list[str]]:
                 name = series.new_name(job.header, job.encryption is not None)
             stored = stack.enter_context(storage.write_checked(name, parts))
         identities = [job.encryption.identity] if job.encryption else []
-        _verify(job.context, f"the new backup {storage.path_of(name)}", stored, identities, None)
+        with (
+            open_backup(f"the new backup {storage.path_of(name)}", stored, identities) as found,
+            track_progress("Reading", "key", job.context.as_json, is_logged=True) as progress,
+        ):
+            deque(_counted(found, progress, set()), maxlen=0)
     if series is None:
         return name, []
     mark_verified(storage, name)
     return name, series.others(job.header)
 
 
-def _verify(
+@command(group, "verify")
+def verify(
     context: Context,
-    file: str,
-    parts: Generator[bytes, None, None],
-    identities: Sequence[Any],
-    max_age: float | None,
+    source: SourceArgument,
+    at: AtOption = None,
+    max_age: Annotated[
+        float | None,
+        typer.Option(
+            "--max-age", min=0, metavar="HOURS", help="Exit with code 1 if the backup is older than this."
+        ),
+    ] = None,
+    identity: IdentityOption = None,
 ) -> Result:
-    from kvcommon.backup_format import InvalidBackup
-    from kvcommon.backup_series import open_backup
+    """Read a whole backup, or the newest one of a directory or prefix, and summarize its contents.
 
+    It exits with code 7 if the backup is corrupt. For a continuous backup, it also lists the gaps.
+    """
     keyspaces: set[str] = set()
-    name = "the input" if file == "-" else file
-    try:
-        with (
-            open_backup(name, parts, identities) as found,
-            track_progress("Reading", "key", context.as_json, is_logged=True) as progress,
-        ):
-            expiring = sum(sum(map(bool, chunk.ttls_ms)) for chunk in _counted(found, progress, keyspaces))
-    except InvalidBackup as error:
-        raise CliError(
-            ExitCode.INTERNAL, "CORRUPT", f"{name} {error}", "this backup cannot be restored; take a new one"
-        ) from None
+    with (
+        opened(context, source, optional_time_ms("--at", at), identity) as (path, found),
+        track_progress("Reading", "key", context.as_json, is_logged=True) as progress,
+    ):
+        expiring = sum(sum(map(bool, chunk.ttls_ms)) for chunk in _counted(found, progress, keyspaces))
+        period, lines = _period(source) if found.header.lease_times_ms and source != "-" else ({}, [])
+    file = "-" if source == "-" else path
     age_s = time.time() - found.header.taken_ms / 1000
     if max_age is not None and age_s < -CLOCK_TOLERANCE_S:
         ahead = (
@@ -273,7 +361,211 @@ def _verify(
         "expiring_keys": expiring,
         "age_s": round(age_s, 3),
     }
-    return Result(data, [summary, *_describe(found.header, keyspaces)])
+    return Result(data | period, [summary, *_describe(found.header, keyspaces), *lines])
+
+
+def _period(source: str) -> tuple[dict[str, Any], list[str]]:
+    """Describe the cuts and the gaps of a continuous backup, as JSON and as text."""
+    from kvcommon.backup_catalog import Catalog
+
+    catalog = Catalog.of(source)
+    times_ms = [cut.time_ms for cut in catalog.cuts if cut.number]
+    if not times_ms:
+        return {}, []
+    gaps = list(catalog.gaps())
+    data = {"cuts": len(times_ms), "oldest_ms": min(times_ms), "gaps": [_gap_json(*gap) for gap in gaps]}
+    cuts = f"{count_text(len(times_ms), 'cut')} from {time_text(min(times_ms))} to {time_text(max(times_ms))}"
+    return data, [cuts, *(_gap_text(*gap) for gap in gaps)]
+
+
+def _gap_json(before: Cut, after: Cut) -> dict[str, Any]:
+    return {"from_ms": before.time_ms, "to_ms": after.time_ms}
+
+
+def _gap_text(before: Cut, after: Cut) -> str:
+    cause = f": {before.missing}" if before.missing else ""
+    return f"gap between {time_text(before.time_ms)} and {time_text(after.time_ms)}{cause}"
+
+
+# ---- looking into a backup ---------------------------------------------------------------------------------
+
+
+@command(group, "keys", takes_bytes=True)
+def keys_(
+    context: Context,
+    source: SourceArgument,
+    prefix: PrefixOption = "",
+    keyspace: KeyspaceOption = "",
+    at: AtOption = None,
+    identity: IdentityOption = None,
+) -> Results:
+    """List the keys of a backup in order, one per line. This needs no cluster.
+
+    With -o json, each line also has the value, and kvctl import can read it.
+    """
+    from kvcommon.backup_merge import rows_of, temporary_database
+
+    selected = native_prefix(context, prefix, keyspace)
+    encoding = context.encoding
+    with (
+        opened(context, source, optional_time_ms("--at", at), identity) as (_, backup),
+        temporary_database() as database,
+    ):
+        database.execute("CREATE TABLE found (key PRIMARY KEY, value, ttl_ms)")
+        with track_progress("Reading", "key", context.as_json, is_logged=True) as progress:
+            for chunk in _counted(backup, progress, set()):
+                rows = (row for row in rows_of(chunk) if row.key.startswith(selected))
+                found = ((row.key, row.value * context.as_json, row.ttl_ms) for row in rows)
+                database.executemany("INSERT INTO found VALUES (?, ?, ?)", found)
+        for key, value, ttl_ms in database.execute("SELECT * FROM found ORDER BY key"):
+            data = encoding.json_field("key", key) | encoding.json_field("value", value)
+            ttl = {"ttl": ttl_ms / 1000} if ttl_ms else {}
+            yield Result(data | ttl, [f"{encoding.encode(key)}\n".encode()], is_line=True)
+
+
+@command(group, "size", takes_bytes=True)
+def size_(
+    context: Context,
+    source: SourceArgument,
+    prefix: PrefixOption = "",
+    keyspace: KeyspaceOption = "",
+    at: AtOption = None,
+    separator: Annotated[
+        str, typer.Option("--separator", metavar="TEXT", help="The text that ends each part of a key.")
+    ] = "/",
+    identity: IdentityOption = None,
+) -> Result:
+    """Show the number and size of a backup's keys by prefix, without a cluster. --prefix opens one."""
+    selected = native_prefix(context, prefix, keyspace)
+    end = separator.encode()
+    if not end:
+        raise usage("--separator is empty", "for example --separator :")
+    keys = Counter[bytes]()
+    sizes = Counter[bytes]()
+    with (
+        opened(context, source, optional_time_ms("--at", at), identity) as (_, backup),
+        track_progress("Reading", "key", context.as_json, is_logged=True) as progress,
+    ):
+        for chunk in _counted(backup, progress, set()):
+            for key, value in zip(chunk.keys, chunk.values, strict=True):
+                if key.startswith(selected):
+                    at_end = key.find(end, len(selected))
+                    below = selected if at_end < 0 else key[: at_end + len(end)]
+                    below = below if below in keys or len(keys) < PREFIXES_MAX else selected
+                    keys[below] += 1
+                    sizes[below] += len(key) + len(value)
+    largest = [name for name, _ in sizes.most_common() if name != selected]
+    for name in [] if context.as_json else largest[PREFIXES_SHOWN_MAX:]:
+        keys[selected] += keys.pop(name)
+        sizes[selected] += sizes.pop(name)
+    names = [name for name in (*largest, selected) if name in keys]
+    rows = [
+        (
+            "(others)" if name == selected else context.encoding.encode(name),
+            f"{keys[name]:,}",
+            size_text(sizes[name]),
+        )
+        for name in names
+    ]
+    prefixes = [
+        {**context.encoding.json_field("prefix", name), "keys": keys[name], "size_bytes": sizes[name]}
+        for name in names
+    ]
+    taken = time_text(backup.header.taken_ms)
+    total = f"{count_text(keys.total(), 'key')}, {size_text(sizes.total())} as of {taken}"
+    return Result(
+        {
+            "taken_ms": backup.header.taken_ms,
+            "keys": keys.total(),
+            "size_bytes": sizes.total(),
+            "prefixes": prefixes,
+        },
+        [*[Table(("prefix", "keys", "size"), rows, right="keys size", data="prefix")] * bool(rows), total],
+    )
+
+
+@command(group, "log", takes_bytes=True)
+def log(
+    context: Context,
+    source: SourceArgument,
+    prefix: PrefixOption = "",
+    keyspace: KeyspaceOption = "",
+    since: Annotated[
+        str | None,
+        typer.Option("--since", metavar="TIME", help="The start. Default: an hour before the end."),
+    ] = None,
+    until: Annotated[
+        str | None, typer.Option("--until", metavar="TIME", help="The end. Default: the last cut.")
+    ] = None,
+    has_keys: Annotated[bool, typer.Option("--keys", help="List the changed keys of each cut.")] = False,
+    identity: IdentityOption = None,
+) -> Results:
+    """Count the puts and deletes of each cut of a continuous backup, without a cluster.
+
+    Each line has the changes since the cut before it, and the --at that restores the state before them. A
+    full backup shows its number of keys. Cuts without changes are left out.
+    """
+    from kvcommon.backup_catalog import Catalog
+    from kvcommon.backup_encryption import read_identities
+    from kvcommon.backup_merge import open_files
+
+    selected = native_prefix(context, prefix, keyspace)
+    with backup_errors():
+        catalog = Catalog.of(source)
+        to_ms = optional_time_ms("--until", until) or max((cut.time_ms for cut in catalog.cuts), default=0)
+        from_ms = to_ms - DEFAULT_PERIOD_MS if since is None else optional_time_ms("--since", since) or 0
+        cuts = sorted(
+            (cut for cut in catalog.cuts if from_ms <= cut.time_ms <= to_ms), key=lambda cut: cut.time_ms
+        )
+        if not cuts:
+            message = (
+                f"{catalog.place} has no cut between {time_text(max(0, from_ms))} and {time_text(to_ms)}"
+            )
+            raise StorageError(
+                "NOT_FOUND", message, "check the path, or see kvctl backup verify for its period"
+            )
+        gaps = {after: before for before, after in catalog.gaps()}
+        previous_ms = max((cut.time_ms for cut in catalog.cuts if cut.time_ms < from_ms), default=0)
+        with closing(open_files(cuts, read_identities(identity))) as files:
+            for cut, file in files:
+                if before := gaps.get(cut):
+                    gap = {"kind": "gap", **_gap_json(before, cut)}
+                    yield Result(gap, [verbatim(_gap_text(before, cut))], is_line=True)
+                yield from _log_lines(context, file, selected, previous_ms, has_keys)
+                previous_ms = cut.time_ms
+    if not context.as_json:
+        note(f"read {count_text(len(cuts), 'cut')} from {time_text(cuts[0].time_ms)} on; see --since")
+
+
+def _log_lines(
+    context: Context, file: BackupFile, prefix: bytes, previous_ms: int, has_keys: bool
+) -> Results:
+    taken_ms = file.header.taken_ms
+    if not file.header.since:
+        count = sum(key.startswith(prefix) for chunk in file for key in chunk.keys)
+        text = f"{time_text(taken_ms)}  full backup with {count_text(count, 'key')}"
+        yield Result({"kind": "base", "taken_ms": taken_ms, "keys": count}, [verbatim(text)], is_line=True)
+        return
+    changes: dict[bytes, str] = {}
+    for chunk in file:
+        changes.update((key, "put") for key in chunk.keys if key.startswith(prefix))
+        changes.update((key, "delete") for key in chunk.deleted_keys if key.startswith(prefix))
+    if not changes:
+        return
+    counts = Counter(changes.values())
+    data: dict[str, Any] = {"kind": "delta", "taken_ms": taken_ms, "previous_ms": previous_ms}
+    data |= {"puts": counts["put"], "deletes": counts["delete"]}
+    text = f"{time_text(taken_ms)}  {counts['put']:>7,} put  {counts['delete']:>7,} deleted"
+    parts: list[Part] = [verbatim(f"{text}  before: --at {time_text(previous_ms)}")]
+    if has_keys:
+        ordered = sorted(changes.items())
+        data["changes"] = [
+            {**context.encoding.json_field("key", key), "change": kind} for key, kind in ordered
+        ]
+        parts.append(
+            verbatim("\n".join(f"  {kind:6}  {context.encoding.encode(key)}" for key, kind in ordered))
+        )
+    yield Result(data, parts, is_line=True)
 
 
 def _counted(chunks: Iterable[BackupChunk], progress: Progress, keyspaces: set[str]) -> Iterator[BackupChunk]:

@@ -6,22 +6,35 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing
+from functools import partial
 from itertools import islice
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from kvctl.cli.errors import CliError, ExitCode, usage
 from kvctl.cli.files import open_input, open_output, output_name
 from kvctl.cli.format import count_text
-from kvctl.cli.options import KEYS, Context, OperationTimeout, PauseOption, app, command, timeout_option
+from kvctl.cli.options import (
+    KEYS,
+    PAUSE_MS,
+    Context,
+    OperationTimeout,
+    PauseOption,
+    app,
+    command,
+    timeout_option,
+)
 from kvctl.cli.output import Notice, Result, note
 from kvctl.cli.progress import track_progress
 from kvctl.formats.etcd_import import etcd_to_jsonl
 from kvctl.formats.jsonl import InvalidLine, Item, Lines, encode_line, is_coordination_key
 from kvctl.remote.store import failure_of, open_client
+
+if TYPE_CHECKING:
+    from kvclient import Client
 
 SNAPSHOT_REQUIREMENTS = {"PERMISSION_DENIED": "a role that can read all keys"} | dict.fromkeys(
     ("UNSUPPORTED", "UNIMPLEMENTED"), "an upgrade"
@@ -44,7 +57,7 @@ def export(
         str, typer.Argument(metavar="[PREFIX]", help="Export only keys with this prefix ('' for all keys).")
     ] = "",
     file: Annotated[str, typer.Argument(metavar="[FILE]", help="Output file; - is standard output.")] = "-",
-    pause_ms: PauseOption = 50,
+    pause_ms: PauseOption = PAUSE_MS,
 ) -> Result:
     """Export keys and values as JSON Lines, sorted by key.
 
@@ -78,10 +91,11 @@ def export(
 
 def _items(context: Context, prefix: bytes, pause_ms: int) -> Generator[tuple[Item, int], None, None]:
     """Yield the items in key order, each with its lease id or 0."""
+    from kvapi.v1.backup_pb2 import BeginBackupRequest
     from kvctl.remote.backup_stream import BackupStream
 
     try:
-        stream = BackupStream(context, prefix, hold_ms=pause_ms)
+        stream = BackupStream(context, BeginBackupRequest(prefix=prefix, hold_ms=pause_ms))
     except CliError as failure:
         if failure.reason not in SNAPSHOT_REQUIREMENTS:
             raise
@@ -120,12 +134,15 @@ def import_(
     keep_ttl: Annotated[
         bool, typer.Option("--keep-ttl", help="Keep the TTL or lease of existing keys.")
     ] = False,
+    skip_existing: Annotated[
+        bool, typer.Option("--skip-existing", help="Write only the keys that do not exist.")
+    ] = False,
 ) -> Result:
     """Import keys and values from JSON Lines.
 
-    Existing keys are overwritten. If a key appears more than once, its last line wins. The import stops at
-    the first line that is invalid or cannot be written, and reports its number. All earlier lines have been
-    written by then.
+    Existing keys are overwritten, and the last line of a key wins. With --skip-existing, they are kept, and
+    the first line wins. The import stops at the first line that is invalid or cannot be written, and reports
+    its number. All earlier lines have been written by then.
     """
     from kvclient import KvError
 
@@ -139,10 +156,16 @@ def import_(
         if lines.number < from_line - 1:
             raise usage(f"cannot start at line {from_line}: the input ends at line {lines.number}")
         items = iter(lines)
+        existing: list[int] = []
+        write = (
+            partial(_put_missing, client, existing)
+            if skip_existing
+            else partial(client.put_many, keep_ttl=keep_ttl)
+        )
         try:
-            while written := client.put_many(_next_batch(items), keep_ttl=keep_ttl):
+            while count := write(_next_batch(items)):
                 lines.settle()
-                progress.advance_to(progress.number + written)
+                progress.advance_to(progress.number + count - (existing[-1] if existing else 0))
         except InvalidLine as error:
             raise _with_resume_hint(usage(f"line {lines.number} {error}"), lines.number) from None
         except KvError as error:
@@ -154,7 +177,32 @@ def import_(
             note(_resume_hint(lines.settled + 1))
             raise
     messages = [f"skipped {count_text(lines.skipped, 'key')} of locks or barriers"] if lines.skipped else []
-    return Result({"keys": progress.number, "skipped": lines.skipped}, [*messages, f"imported  {progress}"])
+    data = {"keys": progress.number, "skipped": lines.skipped}
+    if skip_existing:
+        data["existing"] = sum(existing)
+        messages.append(f"skipped {count_text(sum(existing), 'existing key')}")
+    return Result(data, [*messages, f"imported  {progress}"])
+
+
+def _put_missing(client: Client, existing: list[int], items: Iterable[Item]) -> int:
+    """Work like `put_many`, but write only missing keys. Append the number of the others to `existing`."""
+    from kvclient import CompareFailed, KvError
+
+    batch = client.batch()
+    try:
+        for key, value, ttl in items:
+            batch.put(key, value, ttl=ttl, if_revision=0)
+    except KvError as error:
+        error.position = len(batch)
+        raise
+    finally:  # The items before an invalid one are written too.
+        results = batch.run() if len(batch) else []
+        for position, result in enumerate(results):
+            if isinstance(result, KvError) and not isinstance(result, CompareFailed):
+                result.position = position
+                raise result
+    existing.append(sum(isinstance(result, CompareFailed) for result in results))
+    return len(results)
 
 
 def _next_batch(items: Iterator[Item]) -> Iterator[Item]:

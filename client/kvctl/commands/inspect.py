@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvcommon.member_names import is_named, member_named
+from kvcommon.times import time_text
 from kvctl.cli.completion import ShardOption, complete_node, complete_shard, node_argument
 from kvctl.cli.errors import CliError, check_name
-from kvctl.cli.format import duration_text, enum_name, hlc_time, message_json, numbers_text, time_text
+from kvctl.cli.format import duration_text, enum_name, hlc_time, message_json, numbers_text
 from kvctl.cli.format_status import member_state_text
 from kvctl.cli.options import CLUSTER, Context, LimitOption, app, command
 from kvctl.cli.output import Notice, Part, Result, note

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from kvcommon.times import time_text
 from kvctl.cli.errors import CliError, ExitCode, check_name, usage
-from kvctl.cli.format import duration_text, time_text
+from kvctl.cli.format import duration_text
 from kvctl.cli.options import CLUSTER, Context, Results, app, command
 from kvctl.cli.output import Notice, Part, Result, note
 from kvctl.cli.refresh import INTERVAL_S, EveryOption

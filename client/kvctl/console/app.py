@@ -32,7 +32,7 @@ from kvctl.cli.time_args import Bounds, Period
 from kvctl.console import keys, latency, palette
 from kvctl.console.charts import cluster_charts, node_charts
 from kvctl.console.feed import WAIT_S_MAX
-from kvctl.console.overview import Nodes, headline_of, nodes_of
+from kvctl.console.overview import Nodes, headline_of, last_backup_of, nodes_of
 from kvctl.console.playground import DELAY_MS, FAULT_S, HOT_KEY, Controls
 from kvctl.console.rendering import PERIODS, render, url
 from kvctl.console.sources import Sources
@@ -185,6 +185,7 @@ class Visit:
         episodes = history.value.episodes if history.value else []
         return {
             "nodes": health.value and nodes_of(health.value, placement),
+            "backup": health.value and last_backup_of(health.value),
             "period": period,
             "history": history,
             "charts": history.value and cluster_charts(history.value),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
@@ -16,6 +17,8 @@ from kvctl.health import LAG_ENTRIES_MAX, NOT_FROM_HERE, Examination
 from kvctl.traces.format import join_names
 
 Tone = Literal["good", "warning", "bad", "neutral"]
+CUT_AGE_S_MAX = 300
+"""The age at which the alert KvnodeContinuousBackupStalled fires too."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +66,16 @@ class Nodes:
     transfers: Sequence[Transfer] = ()
 
 
+@dataclass(frozen=True, slots=True)
+class LastBackup:
+    """The latest verified backup. Its Unix time is 0 if there is none."""
+
+    taken_s: int
+    is_cut: bool
+    """True if it is the cut of a continuous backup."""
+    is_stalled: bool
+
+
 def headline_of(reading: Reading[Examination]) -> Headline:
     """Put the result of the health check into words."""
     if reading.error is not None and reading.error.is_denial:
@@ -107,6 +120,16 @@ def headline_of(reading: Reading[Examination]) -> Headline:
         advice += "A degraded node gives up its leaderships; check its machine. "
     advice += "Stop no other node until this is resolved." if health.problems else ""
     return Headline("warning", "Slow" if first in health.slowness else "At risk", f"{problem}.", advice, rest)
+
+
+def last_backup_of(examination: Examination) -> LastBackup | None:
+    """Return the newest state that can be restored, or None if no node has responded."""
+    statuses = successes(examination.statuses).values()
+    if not statuses:
+        return None
+    taken_s = max(status.last_backup_s for status in statuses)
+    is_cut = taken_s > 0 and taken_s == max(status.last_cut_s for status in statuses)
+    return LastBackup(taken_s, is_cut, is_cut and time.time() - taken_s > CUT_AGE_S_MAX)
 
 
 def nodes_of(examination: Examination, placement: cluster_pb2.NodesResponse | None) -> Nodes:

@@ -15,9 +15,10 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
 from kvcommon.histogram import summarize
+from kvcommon.times import time_text
 from kvctl.availability.outcomes import client_operations, is_unanswered
 from kvctl.cli.errors import printable
-from kvctl.cli.format import HLC_COUNTER_BITS, count_text, duration_text, numbers_text, size_text, time_text
+from kvctl.cli.format import HLC_COUNTER_BITS, count_text, duration_text, numbers_text, size_text
 from kvctl.cli.format_status import used_text
 from kvctl.cli.output import Encoding
 from kvctl.console import keys, palette

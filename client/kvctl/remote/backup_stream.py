@@ -1,4 +1,4 @@
-"""Streams a consistent snapshot of the cluster's keys, for `kvctl backup` and `kvctl export`."""
+"""Streams a consistent snapshot of the cluster's keys, for backups, exports and restore plans."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any
 
 import grpc
 
-from kvapi.v1 import backup_pb2, backup_pb2_grpc
+from kvapi.v1 import backup_pb2, backup_pb2_grpc, cluster_pb2
 from kvcommon.backup_format import is_well_formed
 from kvctl.cli.errors import CliError, ExitCode
 from kvctl.cli.options import Context
@@ -26,9 +26,8 @@ HEARTBEAT_INTERVAL_S = 1.0
 RECORD_TIMEOUT_S = 10.0
 
 
-def record_backup(context: Context, generation: int, taken_ms: int) -> CliError | None:
+def record_backup(context: Context, request: backup_pb2.RecordBackupRequest) -> CliError | None:
     """Tell the cluster that a backup is stored and verified. Return the failure, which leaves it valid."""
-    request = backup_pb2.RecordBackupRequest(generation=generation, taken_ms=taken_ms)
     try:
         with context.admin() as admin, Channels() as channels:
             address, _ = admin.members()
@@ -49,19 +48,23 @@ class BackupStream(Channels):
     """
 
     def __init__(
-        self, context: Context, prefix: bytes = b"", bytes_per_s: float = 16 * 1024 * 1024, hold_ms: int = 0
+        self, context: Context, request: backup_pb2.BeginBackupRequest, bytes_per_s: float = 16 * 1024 * 1024
     ) -> None:
         super().__init__()
         self._step_timeout_s = context.timeout_option_s or STEP_TIMEOUT_S
         self._bytes_per_s = bytes_per_s
         self._due = time.monotonic()
         with context.admin() as admin:
-            first, _ = admin.members()
-            self._addresses = cycle([first, *(address for address in admin.endpoints if address != first)])
-        try:
-            self.begun = self._call_with_retries(
-                self._begin_at_next_node, backup_pb2.BeginBackupRequest(prefix=prefix, hold_ms=hold_ms)
+            first, topology = admin.any(
+                lambda stub, timeout_s: stub.Topology(cluster_pb2.TopologyRequest(), timeout=timeout_s)
             )
+        # A leader that coordinates its only shard pauses for no round trip, and relays no data.
+        leaders = [placement.leader for placement in topology.shards[:1]]
+        leader = [member.address for member in topology.members if member.name in leaders]
+        preferred = [*(address for address in leader if address in admin.endpoints), first]
+        self._addresses = cycle(dict.fromkeys([*preferred, *admin.endpoints]))
+        try:
+            self.begun = self._call_with_retries(self._begin_at_next_node, request)
         except CliError as failure:
             super().close()
             if failure.code is ExitCode.UNAVAILABLE:
@@ -89,6 +92,8 @@ class BackupStream(Channels):
 
     def close(self) -> None:
         """End the backup, so that the nodes release it before it expires, and close the connections."""
+        if self._closed.is_set():
+            return
         self._closed.set()
         with contextlib.suppress(grpc.RpcError):
             self._stub.EndBackup(backup_pb2.EndBackupRequest(backup=self.begun.backup), timeout=1.0)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
-from kvctl.cli.format import duration_text, time_text
+from kvcommon.times import time_text
+from kvctl.cli.format import duration_text
 
 NONE = "–"
 """The placeholder for a missing value."""

@@ -7,7 +7,7 @@ from typing import Any
 
 from rich.console import Console
 
-from kvctl.cli.format import time_text
+from kvcommon.times import time_text
 from kvctl.cli.output import Part, Renderable
 from kvctl.cli.table import Table
 from kvctl.traces.critical_path import Step

@@ -100,11 +100,15 @@ jobs:
 backup:
   enabled: false
   schedule: "0 */6 * * *"
-  keep: 28
+  keep: 28 # With 0, no backup is deleted.
+  continuous: false # Take a continuous backup instead of following `schedule`.
+  keepFor: 7d # The retention of a continuous backup. With "", nothing is deleted.
   timeoutSeconds: 18000
   credentialsSecret: "" # The default is the admin's secret.
   url: "" # Such as s3://BUCKET/PREFIX/.
   storeSecret: "" # The environment variables for the object store. A restore uses them too.
+  caSecret: "" # Its key `ca.crt` holds the object store's private CA. A restore uses it too.
+  serviceAccountName: "" # For a store that accepts the pod's identity. A restore uses it too.
   encryptTo: [] # Public age keys.
   # Without `url`, the backups are written to a volume.
   existingClaim: ""
@@ -114,6 +118,7 @@ backup:
 # `helm install` restores this backup into the new cluster. Upgrades ignore these values.
 restore:
   url: ""
+  at: "" # A time such as 2026-03-01T14:30:00Z. The default is the newest cut.
   identitySecret: "" # Its key `identity` holds the private age key.
   claim: ""
   file: ""

@@ -176,11 +176,14 @@ def backed_up(current: ClusterMap, backup: RecordBackupRequest, now_ms: int) -> 
     """
     if backup.generation != current.history:
         raise ChangeRefused("the backup is of another cluster or generation: take a new one")
-    taken_s = min(max(backup.taken_ms // 1000, current.last_backup_s), now_ms // 1000)
-    if taken_s == current.last_backup_s:
+    taken_s = backup.taken_ms // 1000
+    last_backup_s = min(max(taken_s, current.last_backup_s), now_ms // 1000)
+    last_cut_s = min(max(taken_s if backup.continuous else 0, current.last_cut_s), now_ms // 1000)
+    if (last_backup_s, last_cut_s) == (current.last_backup_s, current.last_cut_s):
         return current
     next_map = successor(current)
-    next_map.last_backup_s = taken_s
+    next_map.last_backup_s = last_backup_s
+    next_map.last_cut_s = last_cut_s
     return next_map
 
 

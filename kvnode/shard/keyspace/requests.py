@@ -60,6 +60,10 @@ class KeyRanges:
         """Return True if the key is in one of the ranges."""
         return bisect_right(self._bounds, key) % 2 == 1
 
+    def ranges(self) -> list[tuple[bytes, bytes]]:
+        """Return the start and the end of each disjoint range, in order."""
+        return list(zip(self._bounds[::2], self._bounds[1::2], strict=True))
+
     def skip(self, key: bytes) -> bytes:
         """Return the first key from `key` on that is in none of the ranges."""
         at = bisect_right(self._bounds, key)

@@ -39,8 +39,8 @@ def test_failed_export_keeps_existing_file(run: Run, cluster: AdminCluster, tmp_
     file = tmp_path / "all.jsonl"
     file.write_text("yesterday's\n")
     for node in cluster.nodes.values():
-        node.faults.append(Fault(before=Refusal(grpc.StatusCode.DATA_LOSS, "CORRUPT")))
-    assert run("export", "", str(file)).code == 7
+        node.faults.extend([Fault(before=Refusal(grpc.StatusCode.DATA_LOSS, "CORRUPT"))] * 1_000)
+    assert run("export", "", str(file), "--timeout", "2").code == 7
     assert [path.name for path in tmp_path.iterdir() if path.is_file()] == [file.name]
     assert file.read_text() == "yesterday's\n"
 

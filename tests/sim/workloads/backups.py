@@ -54,10 +54,11 @@ def backup_stub(world: World, node: str) -> Any:
 
 async def read_backup(stub: Any, begun: backup_pb2.BeginBackupResponse) -> BackupFile:
     """Read all chunks of a started backup and end it. Raise `grpc.RpcError` on failure."""
-    return BackupFile(io.BytesIO(await _read_bytes(stub, begun)))
+    return BackupFile(io.BytesIO(await read_bytes(stub, begun)))
 
 
-async def _read_bytes(stub: Any, begun: backup_pb2.BeginBackupResponse) -> bytes:
+async def read_bytes(stub: Any, begun: backup_pb2.BeginBackupResponse) -> bytes:
+    """Work like `read_backup`, but return the bytes of the file."""
     chunks = []
     try:
         for shard in range(len(begun.header.cut)):
@@ -173,7 +174,7 @@ class BackupWorkload:
                 "a backup has a wall clock's date", f"{begun.header.taken_ms}, while clocks showed {clocks}"
             )
         await self._world.sleep(0.6 * (self._rng.random() < 0.03))
-        data = await _read_bytes(stub, begun)
+        data = await read_bytes(stub, begun)
         found = contents(BackupFile(io.BytesIO(data)))
         chain = sorted(int(key.removeprefix(self._chain)) for key in found if key.startswith(self._chain))
         if chain != list(range(len(chain))) or not before <= len(chain) <= after:

@@ -15,6 +15,7 @@ import pyrage
 import pytest
 
 from kvapi.v1.backup_pb2 import BackupHeader
+from kvcommon.backup_catalog import Catalog
 from kvcommon.backup_encryption import Encryption, as_file, decrypt, read_identities
 from kvcommon.backup_format import InvalidBackup
 from kvcommon.backup_series import BackupSeries, mark_verified
@@ -46,11 +47,11 @@ def backups(storage: Directory) -> set[str]:
 def test_unverified_upload_is_neither_restored_nor_counted_and_ages_out(storage: Directory) -> None:
     add(storage, is_verified=False)
     with pytest.raises(StorageError, match="no verified backup"):
-        BackupSeries(storage).newest()
+        Catalog(storage).find()
     good, leftover = add(storage), add(storage, is_verified=False)
     assert BackupSeries(storage).prune(OURS, 2) == []
     BackupSeries(storage).prune(OURS, 1)
-    assert (backups(storage), BackupSeries(storage).newest()) == ({good, leftover}, good)
+    assert (backups(storage), Catalog(storage).find().name) == ({good, leftover}, good)
     last = add(storage)
     BackupSeries(storage).prune(OURS, 1)
     assert storage.names() == {last, f"{last}.verified"}
@@ -59,7 +60,7 @@ def test_unverified_upload_is_neither_restored_nor_counted_and_ages_out(storage:
 def test_marker_without_its_backup_does_not_count(storage: Directory) -> None:
     good = add(storage)
     storage.delete(add(storage))
-    assert (BackupSeries(storage).prune(OURS, 1), BackupSeries(storage).newest()) == ([], good)
+    assert (BackupSeries(storage).prune(OURS, 1), Catalog(storage).find().name) == ([], good)
 
 
 def test_order_depends_on_neither_the_clock_nor_the_listing(storage: Directory) -> None:
@@ -67,7 +68,7 @@ def test_order_depends_on_neither_the_clock_nor_the_listing(storage: Directory) 
     headers = [BackupHeader(cluster_id="orders", generation=7, taken_ms=10**12 - n * 1000) for n in range(11)]
     names = [add(storage, header) for header in headers]
     BackupSeries(storage).prune(OURS, 3)
-    assert (backups(storage), BackupSeries(storage).newest()) == (set(names[-3:]), names[-1])
+    assert (backups(storage), Catalog(storage).find().name) == (set(names[-3:]), names[-1])
 
 
 def test_concurrent_commands_get_different_names_and_leave_a_backup(storage: Directory) -> None:
@@ -95,7 +96,7 @@ def test_backups_of_others_are_neither_pruned_nor_chosen(
     BackupSeries(storage).prune(OURS, 1)
     assert backups(storage) == {other, new, *foreign}
     with pytest.raises(StorageError, match="several clusters or generations") as caught:
-        BackupSeries(storage).newest()
+        Catalog(storage).find()
     assert other in caught.value.hint
     assert new in caught.value.hint
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import typer
 
-from kvctl.cli.parser import Command
+from kvctl.cli.parser import Command, GroupWithDefault
 from tests.support.kvctl_runner import PROGRAM
 from tests.support.source_files import ROOT
 
@@ -36,6 +36,8 @@ def parse(command: Any, arguments: list[str], parent: Any = None) -> None:
     context = typer.Context(command, parent=parent)
     if isinstance(command, Command):
         arguments = command.escape_negative_numbers(arguments)
+    if isinstance(command, GroupWithDefault):
+        arguments = command.with_command(arguments)
     _, rest, _ = command.make_parser(context).parse_args(list(arguments))
     if getattr(command, "commands", None) and rest:
         _, below, after = command.resolve_command(context, rest)

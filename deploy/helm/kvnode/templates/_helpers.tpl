@@ -234,7 +234,7 @@ env:
   - name: CREDENTIALS_DIRECTORY
     value: /etc/kvnode/zone
   {{- end }}
-  {{- with $values.extraEnv }}
+  {{- with concat ($values.extraEnv | default list) (.env | default list) }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
 {{- with concat ($values.extraEnvFrom | default list) (.envFrom | default list) }}
@@ -310,20 +310,25 @@ The volumes for `kvnode.nodeInputs` other than `data` and `zone`. The argument h
 {{/*
 The template of a pod for kvctl. The argument has the field `root`, and `command` if the pod belongs to a job.
 It may have `secret` to use instead of the admin's credentials, `claim` to mount for backups, `env`, `envSecret`,
-and `isGraceful` if the command needs time to clean up.
+`isGraceful` if the command needs time to clean up, `usesStore` if it calls the object store, and `component`
+if a Deployment runs the command.
 */}}
 {{- define "kvnode.kvctlPod" -}}
 {{- $root := .root }}
-{{- $hasTls := ne $root.Values.tls.mode "none" -}}
+{{- $hasTls := ne $root.Values.tls.mode "none" }}
+{{- $storeCa := and .usesStore $root.Values.backup.caSecret -}}
 metadata:
   labels:
     app.kubernetes.io/name: kvnode
     app.kubernetes.io/instance: {{ $root.Release.Name | quote }}
-    app.kubernetes.io/component: {{ if .command }}job{{ else }}admin{{ end }}
+    app.kubernetes.io/component: {{ .component | default (ternary "admin" "job" (empty .command)) }}
 spec:
   {{- include "kvnode.pod" $root | nindent 2 }}
-  {{- if .command }}
+  {{- if and .command (not .component) }}
   restartPolicy: Never
+  {{- end }}
+  {{- with and .usesStore $root.Values.backup.serviceAccountName }}
+  serviceAccountName: {{ quote . }}
   {{- end }}
   {{- if not .isGraceful }}
   # Process 1 ignores SIGTERM unless it has a handler, and a deleted job must not go on changing the cluster.
@@ -343,6 +348,10 @@ spec:
         - name: KVCLIENT_CREDENTIALS
           value: /etc/kvnode/credentials
         {{- end }}
+        {{- if $storeCa }}
+        - name: SSL_CERT_FILE
+          value: /etc/kvnode/store/ca.crt
+        {{- end }}
         {{- with .env }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -356,6 +365,9 @@ spec:
         {{- if $hasTls }}
         - {name: credentials, mountPath: /etc/kvnode/credentials, readOnly: true}
         {{- end }}
+        {{- if $storeCa }}
+        - {name: store-ca, mountPath: /etc/kvnode/store, readOnly: true}
+        {{- end }}
         {{- if .claim }}
         - {name: backups, mountPath: /var/lib/kvnode-backup}
         {{- end }}
@@ -367,6 +379,11 @@ spec:
       secret:
         secretName: {{ .secret | default (printf "%s-admin-tls" (include "kvnode.name" $root)) | quote }}
         defaultMode: 288 # 0440
+    {{- end }}
+    {{- with $storeCa }}
+    - name: store-ca
+      secret:
+        secretName: {{ quote . }}
     {{- end }}
     {{- with .claim }}
     - name: backups

@@ -1,10 +1,38 @@
 {{- if .Values.backup.enabled }}
 {{- $name := printf "%s-backup" (include "kvnode.name" .) }}
 {{- $backup := .Values.backup }}
-{{- $command := list "kvctl" "backup" ($backup.url | default "/var/lib/kvnode-backup") "--keep" (toString (int $backup.keep)) }}
+{{- $target := $backup.url | default "/var/lib/kvnode-backup" }}
+{{- $command := list "kvctl" "backup" (ternary "follow" "save" $backup.continuous) $target }}
+{{- with ternary $backup.keepFor (int $backup.keep) $backup.continuous }}
+{{- $command = concat $command (list "--keep" (toString .)) }}
+{{- end }}
 {{- range $backup.encryptTo }}
 {{- $command = concat $command (list "--encrypt-to" .) }}
 {{- end }}
+{{- $template := dict
+  "root" .
+  "command" $command
+  "isGraceful" true
+  "usesStore" true
+  "secret" $backup.credentialsSecret
+  "envSecret" $backup.storeSecret
+  "claim" (ternary ($backup.existingClaim | default $name) "" (empty $backup.url)) }}
+{{- if $backup.continuous }}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $name }}
+  labels: {{- include "kvnode.labels" . | nindent 4 }}
+spec:
+  # Only one process may write a continuous backup.
+  strategy: {type: Recreate}
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: kvnode
+      app.kubernetes.io/instance: {{ .Release.Name | quote }}
+      app.kubernetes.io/component: backup
+  template: {{- include "kvnode.kvctlPod" (set $template "component" "backup") | nindent 4 }}
+{{- else }}
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -17,14 +45,8 @@ spec:
     spec:
       backoffLimit: 2
       activeDeadlineSeconds: {{ int .Values.backup.timeoutSeconds }}
-      template:
-        {{- include "kvnode.kvctlPod" (dict
-          "root" .
-          "command" $command
-          "isGraceful" true
-          "secret" $backup.credentialsSecret
-          "envSecret" $backup.storeSecret
-          "claim" (ternary ($backup.existingClaim | default $name) "" (empty $backup.url))) | nindent 8 }}
+      template: {{- include "kvnode.kvctlPod" $template | nindent 8 }}
+{{- end }}
 {{- if not (or $backup.url $backup.existingClaim) }}
 ---
 apiVersion: v1

@@ -79,10 +79,10 @@
 {{- /* A job whose secret is missing neither starts nor fails. Every namespace has kube-root-ca.crt. */}}
 {{- $secrets := list }}
 {{- if and .Release.IsInstall (or .Values.restore.url .Values.restore.file) }}
-{{- $secrets = list (list .Values.backup.storeSecret "") (list .Values.restore.identitySecret "identity") }}
+{{- $secrets = list (list .Values.backup.storeSecret "") (list .Values.backup.caSecret "ca.crt") (list .Values.restore.identitySecret "identity") }}
 {{- else if and .Release.IsUpgrade .Values.jobs.checkSettings }}
 {{- if .Values.backup.enabled }}
-{{- $secrets = list (list .Values.backup.storeSecret "") (list .Values.backup.credentialsSecret "") }}
+{{- $secrets = list (list .Values.backup.storeSecret "") (list .Values.backup.caSecret "ca.crt") (list .Values.backup.credentialsSecret "") }}
 {{- end }}
 {{- range .Values.users }}
 {{- $secrets = append $secrets (list .passwordSecret "password") }}

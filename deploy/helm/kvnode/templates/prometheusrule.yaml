@@ -20,6 +20,18 @@ spec:
             summary: no backup of {{ $name }} has succeeded in the last {{ $hours }} hours
             description: Check the logs of the jobs of the CronJob {{ $name }}-backup.
             runbook: docs/kubernetes.md#back-up
+        {{- if and .Values.backup.enabled .Values.backup.continuous }}
+        - alert: KvnodeContinuousBackupStalled
+          expr: >-
+            abs(time() - max by (namespace, service) (kvnode_last_cut_timestamp_seconds{
+            namespace="{{ .Release.Namespace }}", service="{{ $name }}-headless"})) > 300
+          for: 1m
+          labels: {severity: warning}
+          annotations:
+            summary: the last restorable cut of {{ $name }} is {{ "{{ $value | humanizeDuration }}" }} old
+            description: Check the logs of the Deployment {{ $name }}-backup.
+            runbook: docs/kubernetes.md#back-up
+        {{- end }}
         - alert: KvnodeTombstoneRetentionHalfUsed
           expr: >-
             max by (namespace, service) (kvnode_tombstone_retention_ratio{

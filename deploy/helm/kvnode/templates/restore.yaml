@@ -1,15 +1,22 @@
 {{- if and .Release.IsInstall (or .Values.restore.url .Values.restore.file) }}
 {{- $name := include "kvnode.name" . }}
 {{- $restore := .Values.restore }}
-{{- $mounts := list }}
+{{- $backup := .Values.backup }}
+{{- $mounts := list (dict "name" "restore-tmp" "mountPath" "/var/tmp") }}
 {{- if $restore.file }}
 {{- $mounts = append $mounts (dict "name" "backups" "mountPath" "/var/lib/kvnode-backup" "readOnly" true) }}
 {{- end }}
 {{- if $restore.identitySecret }}
 {{- $mounts = append $mounts (dict "name" "identity" "mountPath" "/etc/kvnode/identity" "readOnly" true) }}
 {{- end }}
+{{- if $backup.caSecret }}
+{{- $mounts = append $mounts (dict "name" "store-ca" "mountPath" "/etc/kvnode/store" "readOnly" true) }}
+{{- end }}
 {{- $inputs := dict "root" . "pod" (printf "%s-0" $name) "configMap" (printf "%s-restore" $name) "mounts" $mounts }}
-{{- with .Values.backup.storeSecret }}
+{{- if $backup.caSecret }}
+{{- $_ := set $inputs "env" (list (dict "name" "SSL_CERT_FILE" "value" "/etc/kvnode/store/ca.crt")) }}
+{{- end }}
+{{- with $backup.storeSecret }}
 {{- $_ := set $inputs "envFrom" (list (dict "secretRef" (dict "name" .))) }}
 {{- end }}
 # The StatefulSet adopts this claim by its name. checks.yaml has verified that it does not exist yet.
@@ -54,12 +61,18 @@ spec:
     spec:
       {{- include "kvnode.pod" . | nindent 6 }}
       restartPolicy: Never
+      {{- with $backup.serviceAccountName }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       containers:
         - name: kvnode
           {{- include "kvnode.container" . | nindent 10 }}
           command: [kvnode, restore, --config, /etc/kvnode/config/kvnode.toml]
           args:
             - {{ $restore.url | default (printf "/var/lib/kvnode-backup/%s" $restore.file) | quote }}
+            {{- with $restore.at }}
+            - {{ printf "--at=%s" . | quote }}
+            {{- end }}
             {{- if $restore.identitySecret }}
             - --identity=/etc/kvnode/identity/identity
             {{- end }}
@@ -69,6 +82,13 @@ spec:
         - name: data
           persistentVolumeClaim:
             claimName: data-{{ $name }}-0
+        - name: restore-tmp
+          emptyDir: {}
+        {{- with $backup.caSecret }}
+        - name: store-ca
+          secret:
+            secretName: {{ quote . }}
+        {{- end }}
         {{- if $restore.file }}
         - name: backups
           persistentVolumeClaim:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from contextlib import suppress
 
 import grpc
@@ -18,6 +19,7 @@ from kvnode.errors import Unavailable
 from kvnode.protocol.raft import leader
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.decisions import withhold_decisions
+from tests.sim.network import LinkQuality
 from tests.sim.workloads.backups import backup_stub, contents, read_backup
 from tests.sim.workloads.txn import spread
 
@@ -307,3 +309,13 @@ async def test_reader_cannot_flood_the_cluster_map_with_rising_backup_times(
     await asyncio.sleep(30)
     await stub.RecordBackup(RecordBackupRequest(generation=header.generation, taken_ms=header.taken_ms))
     assert node.map.last_backup_s == header.taken_ms // 1000
+
+
+@on_simulated_cluster(shards=2)
+async def test_default_pause_suffices_between_regions(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    await transfer_leadership(cluster, 1, "n2")
+    await kv.put("k", "v")
+    for source, target in itertools.permutations(cluster.nodes, 2):
+        cluster.network.set_quality(LinkQuality(latency_s_min=0.07), source, target)
+    stub = backup_stub(cluster, "n3")
+    assert list(contents(await read_backup(stub, await stub.BeginBackup(BeginBackupRequest())))) == [b"k"]

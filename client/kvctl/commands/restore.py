@@ -1,0 +1,321 @@
+"""The `kvctl restore` commands, which bring back the keys with a prefix in a running cluster."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from kvcommon.times import time_text
+from kvctl.cli.backup_options import (
+    AtOption,
+    IdentityOption,
+    KeyspaceOption,
+    SourceArgument,
+    StepTimeout,
+    native_prefix,
+    opened,
+    optional_time_ms,
+)
+from kvctl.cli.errors import CliError, ExitCode, usage
+from kvctl.cli.format import count_text
+from kvctl.cli.options import CLUSTER, Context, OperationTimeout, Results, command, command_group
+from kvctl.cli.output import Part, Result, verbatim
+from kvctl.cli.progress import track_progress
+from kvctl.cli.table import Table
+from kvctl.recovery.plan_file import (
+    Change,
+    PlanFile,
+    State,
+    Subject,
+    check_replaceable,
+    open_plan,
+    write_plan,
+)
+
+if TYPE_CHECKING:
+    from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
+    from kvctl.recovery.comparison import Comparison
+
+SHOWN_KEYS_MAX = 10
+SHOWN_VALUE_SIZE_BYTES_MAX = 40
+DEFAULT_PLAN = Path("restore.plan")
+SIDE_EFFECTS = (
+    "Restored keys get new revisions, and watches see them as writes. Restored jobs of a queue run again, "
+    "and pending eventual increments add to a restored counter."
+)
+
+group = command_group(
+    "restore", CLUSTER, "Restore the keys with a prefix from a backup into the running cluster."
+)
+PlanArgument = Annotated[Path, typer.Argument(metavar="[PLAN]", help="The file of kvctl restore plan.")]
+
+
+@command(group, "plan", takes_bytes=True, timeout=StepTimeout)
+def plan_(
+    context: Context,
+    source: SourceArgument,
+    prefix: Annotated[
+        str, typer.Option("--prefix", metavar="PREFIX", help="The keys to restore ('' for all).")
+    ],
+    keyspace: KeyspaceOption = "",
+    at: AtOption = None,
+    until: Annotated[
+        str | None,
+        typer.Option("--until", metavar="TIME", help="Undo all changes up to this time, or up to now."),
+    ] = None,
+    delete: Annotated[
+        bool, typer.Option("--delete", help="With --until, also delete the keys that were created.")
+    ] = False,
+    file: Annotated[Path, typer.Option("--plan", metavar="FILE", help="The file to write.")] = DEFAULT_PLAN,
+    identity: IdentityOption = None,
+    from_cluster: Annotated[
+        str | None,
+        typer.Option("--from-cluster", metavar="ID", help="Accept a backup of this other cluster."),
+    ] = None,
+) -> Result:
+    """Compare a backup with the cluster, show the differences, and save them as a plan. This changes no key.
+
+    The plan brings back the keys that are missing. With --until, it also undoes the other changes between
+    --at and that time. A key that has changed later is kept. Use kvctl restore apply to carry out the plan.
+    """
+    from kvapi.v1.backup_pb2 import BeginBackupRequest
+    from kvcommon.backup_merge import temporary_database
+    from kvctl.recovery.comparison import Comparison
+    from kvctl.remote.backup_stream import BackupStream
+
+    selected = native_prefix(context, prefix, keyspace)
+    at_ms = optional_time_ms("--at", at)
+    until_ms = optional_time_ms("--until", until)
+    if delete and until is None:
+        raise usage("--delete needs --until", "pass --until now to delete every key that the backup lacks")
+    check_replaceable(file)
+    with context.admin() as admin:
+        cluster_id = admin.topology().cluster_id
+    with opened(context, source, at_ms, identity) as (path, backup), temporary_database() as database:
+        header = backup.header
+        _check_backup(header, path, from_cluster or cluster_id, until_ms)
+        comparison = Comparison(database, selected)
+        comparison.add_backup(_shown(context, "Reading the backup", backup), header.taken_ms)
+        if until_ms is not None and source != "-":
+            _add_later_cuts(context, comparison, source, header, until_ms, identity)
+        with BackupStream(context, BeginBackupRequest(prefix=selected)) as stream:
+            live = stream.begun.header
+            now_ms = int(time.time() * 1000)
+            comparison.add_cluster(_shown(context, "Reading the cluster", stream), now_ms)
+        changes = comparison.changes(len(live.cut), now_ms, until_ms, delete)
+        write_plan(file, Subject(live.cluster_id, live.generation, path, header.taken_ms), changes)
+    with open_plan(file) as plan:
+        return _describe_plan(context, plan, file, comparison.counts, until is not None)
+
+
+def _check_backup(header: BackupHeader, path: str, cluster_id: str, until_ms: int | None) -> None:
+    if header.cluster_id != cluster_id:
+        raise CliError(
+            ExitCode.REFUSED,
+            "WRONG_CLUSTER",
+            f"{path} is a backup of the cluster {header.cluster_id}, and not of {cluster_id}",
+            f"check the source and the endpoints, or pass --from-cluster {header.cluster_id}",
+        )
+    if until_ms is not None and until_ms <= header.taken_ms:
+        raise usage(
+            f"--until {time_text(until_ms)} is not after the cut of {time_text(header.taken_ms)}",
+            "pass a time before the accident as --at, and one after it as --until",
+        )
+
+
+def _add_later_cuts(
+    context: Context,
+    comparison: Comparison,
+    source: str,
+    header: BackupHeader,
+    until_ms: int,
+    identity: str | None,
+) -> None:
+    from kvcommon.backup_catalog import Catalog
+    from kvcommon.backup_encryption import read_identities
+    from kvcommon.backup_merge import open_cut, open_files
+    from kvcommon.backup_series import origin_of
+
+    catalog = Catalog.of(source)
+    first = catalog.first_from(until_ms, origin_of(header))
+    if first is None:
+        return
+    identities = read_identities(identity)
+    with open_cut(first, identities, lambda done, total: None) as backup:
+        comparison.add_later_cut(_shown(context, "Reading the cut after --until", backup))
+    deltas = [cut for cut in catalog.cuts if cut.previous and cut.origin == first.origin]
+    with closing(open_files([cut for cut in deltas if cut.time_ms > first.time_ms], identities)) as files:
+        chunks = (chunk for _, file in files for chunk in file)
+        comparison.add_later_delta(_shown(context, "Reading the later changes", chunks))
+
+
+def _shown(context: Context, action: str, chunks: Iterable[BackupChunk]) -> Iterator[BackupChunk]:
+    with track_progress(action, "key", context.as_json, is_logged=True) as progress:
+        for chunk in chunks:
+            progress.advance_to(progress.number + len(chunk.keys))
+            yield chunk
+
+
+def _describe_plan(
+    context: Context, plan: PlanFile, file: Path, counts: Counter[str], has_until: bool
+) -> Result:
+    from kvctl.recovery.application import TO_APPLY, is_atomic
+    from kvctl.recovery.comparison import CHANGED_SINCE
+
+    actions = Counter(change.action for change in plan.changes(State.PLANNED))
+    reasons = Counter(change.reason for change in plan.changes(State.KEPT))
+    atomic = is_atomic(plan, TO_APPLY)
+    totals = ", ".join(f"{actions[action]:,} to {action}" for action in ("create", "change", "delete"))
+    parts: list[Part] = [
+        f"The backup is the cut of {time_text(plan.subject.taken_ms)}.",
+        *_listed(context, plan, file, "To restore", State.PLANNED),
+        *_listed(context, plan, file, "Kept as they are", State.KEPT),
+        f"{totals}; {reasons.total():,} kept, {counts['equal']:,} equal, "
+        f"{counts['newer']:,} newer than the backup",
+    ]
+    if reasons[CHANGED_SINCE] and not has_until:
+        parts.append("To undo changed values too, pass the end of the accident as --until.")
+    if not actions:
+        parts.append(
+            "There is nothing to restore. If keys are missing, check --prefix, or choose an earlier --at."
+        )
+    else:
+        parts.append(
+            "The plan is atomic. Keys outside it stay as they are, even if a transaction wrote both."
+            if atomic
+            else "The plan is not atomic: clients see the keys change in many transactions."
+        )
+        parts += [SIDE_EFFECTS, verbatim(f"To proceed, run: kvctl restore apply {shlex.quote(str(file))}")]
+    data = {
+        "plan": str(file),
+        "source": plan.subject.source,
+        "taken_ms": plan.subject.taken_ms,
+        **{action: actions[action] for action in ("create", "change", "delete")},
+        "kept": reasons.total(),
+        "equal": counts["equal"],
+        "newer": counts["newer"],
+        "is_atomic": atomic,
+    }
+    return Result(data, parts)
+
+
+def _listed(context: Context, plan: PlanFile, file: Path, title: str, state: State) -> Iterator[Part]:
+    """Yield a table of the first keys with a state, and the command that lists all of them."""
+    total = plan.counts()[state]
+    if not total:
+        return
+    last = "action" if state is State.PLANNED else "reason"
+    rows = [
+        (
+            context.encoding.encode(change.key),
+            _value_text(context, change.before, change.before_expires_ms),
+            _value_text(context, change.after, change.after_expires_ms),
+            change.reason or change.action,
+        )
+        for change in islice(plan.changes(state), SHOWN_KEYS_MAX)
+    ]
+    yield Table(("key", "cluster", "backup", last), rows, title, data="key cluster backup")
+    if total > len(rows):
+        yield verbatim(
+            f"and {total - len(rows):,} more; see kvctl restore show {shlex.quote(str(file))} --state {state}"
+        )
+
+
+def _value_text(context: Context, value: bytes | None, expires_ms: int) -> str:
+    if value is None:
+        return "(missing)"
+    text = context.encoding.encode(value[:SHOWN_VALUE_SIZE_BYTES_MAX])
+    return text + "…" * (len(value) > SHOWN_VALUE_SIZE_BYTES_MAX) + " (expires)" * bool(expires_ms)
+
+
+@command(group, "apply", takes_bytes=True, timeout=OperationTimeout)
+def apply_(
+    context: Context,
+    file: PlanArgument = DEFAULT_PLAN,
+    reverse: Annotated[bool, typer.Option("--reverse", help="Undo what this plan has written.")] = False,
+) -> Result:
+    """Write the keys of a plan, except those that have changed since it was made.
+
+    The command lists such conflicts, and then exits with code 3. It records its progress in the plan, so it
+    can be repeated after a failure or an interruption.
+    """
+    from kvctl.recovery.application import TO_APPLY, TO_REVERSE, apply
+    from kvctl.remote.store import open_client
+
+    states = TO_REVERSE if reverse else TO_APPLY
+    with open_plan(file) as plan:
+        _check_cluster(context, plan.subject, file)
+        total = sum(plan.counts()[state] for state in states)
+        try:
+            with (
+                open_client(context) as client,
+                track_progress("Restoring", "key", context.as_json, is_logged=True) as progress,
+            ):
+                written = apply(plan, client, states, lambda done: progress.advance_to(done, total))
+        except CliError as failure:
+            advice = "" if failure.code is ExitCode.OUTCOME_UNKNOWN else failure.hint
+            failure.hint = "; ".join(filter(None, (advice, "repeat the command to continue")))
+            raise
+        counts = plan.counts()
+        parts = list(_listed(context, plan, file, "Conflicts, which were not written", State.CONFLICT))
+    summary = f"{'reversed' if reverse else 'restored'}  {count_text(written, 'key')}"
+    earlier = counts[State.REVERSED if reverse else State.RESTORED] - written
+    others = (
+        (earlier, "written earlier"),
+        (counts[State.MATCHES], "already equal"),
+        (counts[State.CONFLICT], "in conflict"),
+        (counts[State.KEPT], "kept as planned"),
+    )
+    parts.append("; ".join([summary, *(f"{count:,} {text}" for count, text in others if count)]))
+    if counts[State.RESTORED] and not reverse:
+        parts.append(verbatim(f"To undo this, run: kvctl restore apply {shlex.quote(str(file))} --reverse"))
+    data = {"written": written, **{state.value: counts[state] for state in State}}
+    return Result(data, parts, ExitCode.COMPARE_FAILED if counts[State.CONFLICT] else ExitCode.OK)
+
+
+def _check_cluster(context: Context, subject: Subject, file: Path) -> None:
+    """Refuse another cluster or generation, in which the plan's revisions and missing keys mean nothing."""
+    with context.admin() as admin:
+        live = admin.topology()
+    if (live.cluster_id, live.generation) != (subject.cluster_id, subject.generation):
+        raise CliError(
+            ExitCode.REFUSED,
+            "WRONG_CLUSTER",
+            f"{file} was made for the cluster {subject.cluster_id}, but this is "
+            + (live.cluster_id if live.cluster_id != subject.cluster_id else "another one with that id"),
+            "check the endpoints, or make a new plan",
+        )
+
+
+@command(group, "show", takes_bytes=True)
+def show(
+    context: Context,
+    file: PlanArgument = DEFAULT_PLAN,
+    state: Annotated[State | None, typer.Option("--state", help="Only the keys with this state.")] = None,
+) -> Results:
+    """List every key of a plan with its state and both values, one per line. This needs no cluster."""
+    encoding = context.encoding
+    with open_plan(file) as plan:
+        for change in plan.changes(*([state] if state else State)):
+            values = (change.before, change.after)
+            shown = ("(missing)" if value is None else encoding.shorten(value) for value in values)
+            cells = (change.state, change.action, encoding.encode(change.key), *shown, change.reason)
+            yield Result(
+                _change_json(context, change), [verbatim("\t".join(cells).rstrip("\t"))], is_line=True
+            )
+
+
+def _change_json(context: Context, change: Change) -> dict[str, Any]:
+    field = context.encoding.json_field
+    data: dict[str, Any] = {"state": change.state, "action": change.action, **field("key", change.key)}
+    for name, value in (("cluster", change.before), ("backup", change.after)):
+        data |= {name: None} if value is None else field(name, value)
+    return data | {"reason": change.reason}

@@ -1,0 +1,390 @@
+"""Tests continuous backups and restores of a time or a prefix on real nodes (invariants 43 and 44)."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pyrage
+import pytest
+
+import kvclient
+from kvcommon.backup_catalog import Catalog
+from kvcommon.times import time_text
+from kvctl.playground.cluster import Playground
+from kvctl.recovery import follower
+from tests.integration.test_interrupted_commands import TIMEOUT_S, started
+from tests.support import harness
+from tests.support.cluster import create_cluster, start_cluster
+from tests.support.etcd import etcd_program
+from tests.support.kvctl_runner import Result, Run, run
+from tests.support.restored import restore
+from tests.support.s3 import start_s3
+from tests.support.secured import kvctl
+
+__all__ = ["run"]
+pytestmark = pytest.mark.any_transport
+
+KEY = pyrage.x25519.Identity.generate()
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Playground]:
+    with start_cluster(1, shards=2, etcd=True) as playground:
+        yield playground
+
+
+@pytest.fixture
+def kv(cluster: Playground) -> Iterator[kvclient.Client]:
+    with harness.connect_sync(cluster) as client:
+        client.delete_prefix("", all_keys=True)
+        yield client
+
+
+@pytest.fixture
+def command(run: Run, cluster: Playground, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
+    """Provide kvctl for the cluster, in an empty working directory."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("KVCTL_ENDPOINTS", cluster.endpoints[0])
+
+    def checked(line: str, code: int = 0) -> Result:
+        result = run(*line.split())
+        assert result.code == code, result.out + result.err
+        return result
+
+    return checked
+
+
+class Following:
+    """A running `kvctl backup follow`."""
+
+    def __init__(self, process: subprocess.Popen[bytes]) -> None:
+        self.process = process
+        self.events: list[dict[str, Any]] = []
+
+    def until(self, kind: str, after_ms: int = 0) -> dict[str, Any]:
+        """Return the next event of a kind, and not before a time."""
+        assert self.process.stdout is not None
+        assert self.process.stderr is not None
+        while line := self.process.stdout.readline():
+            self.events.append(event := json.loads(line))
+            if event["event"] == kind and event.get("taken_ms", 0) >= after_ms:
+                return self.events[-1]
+        raise AssertionError(self.process.stderr.read().decode())
+
+    def cut(self) -> str:
+        """Return the time of a cut that has every write so far."""
+        if not any(event["event"] == "restorable" for event in self.events):
+            self.until("restorable")
+        self.until("delta", time.time_ns() // 1_000_000)  # This one may have begun earlier.
+        return time_text(self.until("delta")["taken_ms"])
+
+    def stop(self) -> None:
+        self.process.send_signal(signal.SIGTERM)
+        assert self.process.wait(TIMEOUT_S) == 128 + signal.SIGTERM
+
+
+@contextmanager
+def following(cluster: Playground, target: object, *options: str) -> Iterator[Following]:
+    words = (
+        "backup",
+        "follow",
+        target,
+        "--interval",
+        "200ms",
+        "-o",
+        "json",
+        "--dir",
+        cluster.directory,
+        *options,
+    )
+    with started("kvctl", *words) as process:
+        yield Following(process)
+
+
+def contents(kv: kvclient.Client, prefix: str = "") -> dict[str, str]:
+    return {item.key.decode(): item.text for item in kv.range(prefix=prefix)}
+
+
+def orders(count: int, value: str = "paid") -> dict[str, str]:
+    return {f"order/{number}": value for number in range(count)}
+
+
+# ---- continuous backups ------------------------------------------------------------------------------------
+
+
+def test_deleted_prefix_comes_back_from_an_encrypted_bucket_although_a_node_is_killed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "key").write_text(f"{KEY}\n")
+    identity = ("--identity", str(tmp_path / "key"))
+    plan = tmp_path / "plan"
+    with start_s3() as s3, start_cluster(shards=2) as cluster, harness.connect_sync(cluster) as kv:
+        for name, value in s3.environment.items():
+            monkeypatch.setenv(name, value)
+        url = f"{s3.url}/orders/"
+        with following(cluster, url, "--encrypt-to", str(KEY.to_public())) as backup:
+            backup.cut()
+            kv.put_many(orders(3_000))
+            cluster.kill(harness.leader_name(cluster, b"order/1"))
+            kv.put("expires", "v", ttl=1_000)
+            before = backup.cut()
+            kv.delete_prefix("order/")
+            kv.put_many({"order/1": "newer", "order/new": "newer"})
+            backup.cut()
+        assert kvctl(cluster, "backup", "verify", url, exit_code=6)["error"]["reason"] == "WRONG_KEY"
+        planned = kvctl(
+            cluster, "restore", "plan", url, "--prefix=order/", "--at", before, "--plan", plan, *identity
+        )
+        assert [planned[name] for name in ("create", "kept", "newer", "is_atomic")] == [2_999, 1, 1, False]
+        assert kvctl(cluster, "restore", "apply", plan)["written"] == 2_999
+        assert contents(kv, "order/") == orders(3_000) | {"order/1": "newer", "order/new": "newer"}
+        new = create_cluster(tmp_path / "new", 1, 3, None)
+        assert "is encrypted" in restore(url, new, "--at", before, exit_code=78)
+        assert "after the end" in restore(url, new, "--at", "2100-01-01", *identity, exit_code=78)
+        restore(url, new, "--at", before, *identity)
+    with new, harness.connect_sync(new) as restored:
+        assert contents(restored) == orders(3_000) | {"expires": "v"}
+        assert 800 < restored.get("expires").ttl_remaining <= 1_000
+
+
+def test_restarted_command_continues_without_a_new_base_unless_its_keys_change(
+    cluster: Playground, kv: kvclient.Client, command: Run, tmp_path: Path
+) -> None:
+    with following(cluster, tmp_path) as backup:
+        backup.cut()
+        assert "another backup is being written" in command(f"backup follow {tmp_path}", 6).err
+        backup.stop()
+    kv.put("while/stopped", "v")
+    with following(cluster, tmp_path) as backup:
+        backup.cut()
+    assert sum(cut.previous is None for cut in Catalog.of(str(tmp_path)).cuts) == 1
+    assert command(f"backup keys {tmp_path}").out == "while/stopped\n"
+    status = harness.statuses(cluster)["n1"]
+    assert 0 < status.last_cut_s <= status.last_backup_s
+    with following(cluster, tmp_path, "--encrypt-to", str(KEY.to_public())) as backup:
+        assert backup.until("base")["file"].endswith(".age")
+
+
+def test_old_cuts_are_deleted_from_a_bucket_and_a_second_process_takes_over(
+    cluster: Playground, kv: kvclient.Client, command: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kv.put("k", "v")
+    with start_s3() as s3:
+        for name, value in s3.environment.items():
+            monkeypatch.setenv(name, value)
+        url = f"{s3.url}/orders/"
+        with following(cluster, url, "--keep", "1s") as first:
+            oldest = first.until("base")["file"]
+            assert oldest.startswith(first.until("deleted")["file"])
+            with following(cluster, url) as second:
+                second.cut()
+                _, errors = first.process.communicate(timeout=TIMEOUT_S)
+                assert (first.process.returncode, b"another process" in errors) == (6, True)
+        assert "does not exist" in command(f"backup verify {oldest}", 1).err
+        assert command(f"backup verify {url} -o json").json["keys"] == 1
+
+
+def test_lost_changes_lead_to_a_new_base_and_a_reported_gap(
+    command: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with start_cluster(1, shards=1) as cluster:
+        with following(cluster, tmp_path) as backup:
+            before = backup.cut()
+        kvctl(cluster, "put", "k", "v")
+        cluster.stop("n1")
+        cluster.start("n1")
+        with following(cluster, tmp_path) as backup:
+            assert "a new base is needed" in backup.until("warning")["message"]
+            backup.cut()
+    monkeypatch.setattr("kvcommon.backup_catalog.CUT_AGE_MS_MAX", 0)
+    assert f"gap between {before}" in command(f"backup log {tmp_path}").out
+    assert command(f"backup keys {tmp_path}").out == "k\n"
+    assert command(f"backup keys {tmp_path} --at {before}").out == ""
+
+
+def test_failed_writes_are_reported_once_and_lose_no_change(
+    cluster: Playground, kv: kvclient.Client, command: Run, tmp_path: Path
+) -> None:
+    with following(cluster, tmp_path) as backup:
+        backup.cut()
+        folder = Path(backup.until("delta")["file"]).parent
+        folder.rename(tmp_path / "away")
+        kv.put("k", "v")
+        backup.until("warning")
+        (tmp_path / "away").rename(folder)
+        backup.cut()
+    assert command(f"backup keys {tmp_path}").out == "k\n"
+    assert (tmp_path / follower.POSITION).exists()
+
+
+def test_log_sizes_and_node_log_show_the_accident(
+    cluster: Playground, kv: kvclient.Client, command: Run, tmp_path: Path
+) -> None:
+    etcdctl = [etcd_program("etcdctl"), "--endpoints", cluster.etcd_endpoints[0]]
+    with following(cluster, tmp_path) as backup:
+        kv.put_many(orders(2_500) | {"user/1": "x" * 100_000, "flag": "on", "etcd/{default}pod/1": "v"})
+        before = backup.cut()
+        kv.delete_prefix("order/")
+        subprocess.run([*etcdctl, "del", "--prefix", "pod/"], check=True, capture_output=True)
+        backup.cut()
+    lines = list(map(json.loads, command(f"backup log {tmp_path} --prefix order/ -o json").out.splitlines()))
+    deletes = [line for line in lines if line.get("deletes")]
+    assert sum(line["deletes"] for line in deletes) == 2_500
+    at = time_text(deletes[0]["previous_ms"])
+    assert at >= before
+    sizes = command(f"backup size {tmp_path} --at {at} -o json").json["prefixes"]
+    assert [(each["prefix"], each["keys"]) for each in sizes] == [
+        ("user/", 1),
+        ("order/", 2_500),
+        ("etcd/", 1),
+        ("", 1),
+    ]
+    assert "delete  etcd/{default}pod/1" in command(f"backup log {tmp_path} --keyspace default --keys").out
+    harness.await_log(cluster, "n1", "etcd/{default}pod/")
+    logged = {
+        line["prefix"]: line for line in harness.log_lines(cluster, "n1") if line["event"] == "prefix deleted"
+    }
+    assert (logged["'order/'"]["keys"], logged["'order/'"]["user"]) == (2_500, "anonymous")
+
+
+# ---- restoring a prefix ------------------------------------------------------------------------------------
+
+
+def test_plan_is_applied_once_lists_conflicts_and_is_reversed(kv: kvclient.Client, command: Run) -> None:
+    kv.put_many(orders(200) | {"other": "v"})
+    command("backup file")
+    kv.delete_prefix("", all_keys=True)
+    printed = command("restore plan file --prefix order/").out
+    assert ("200 to create" in printed, "not atomic" in printed, contents(kv)) == (True, True, {})
+    assert os.stat("restore.plan").st_mode & 0o077 == 0
+    kv.put_many({"order/1": "newer", "order/2": "paid"})
+    printed = command("restore apply", 3).out
+    assert "restored  198 keys; 1 already equal; 1 in conflict" in printed
+    assert "order/1" in printed
+    assert contents(kv) == orders(200) | {"order/1": "newer"}
+    kv.delete("order/3")
+    kv.put("order/4", "newer")
+    assert command("restore apply -o json", 3).json["written"] == 0
+    assert "needed to reverse" in command("restore plan file --prefix order/", 2).err
+    assert command("restore apply --reverse -o json", 3).json["written"] == 196
+    assert contents(kv) == {"order/1": "newer", "order/2": "paid", "order/4": "newer"}
+    assert command("restore show --state conflict").out.count("\n") == 2
+    assert command("restore apply -o json", 3).json["written"] == 196
+
+
+@pytest.mark.parametrize("has_committed", [False, True])
+def test_interrupted_plan_continues_and_can_be_reversed_completely(
+    kv: kvclient.Client, command: Run, monkeypatch: pytest.MonkeyPatch, has_committed: bool
+) -> None:
+    kv.put_many(orders(100))
+    command("backup file")
+    kv.delete_prefix("order/")
+    command("restore plan file --prefix order/")
+    commit = kvclient.Txn.commit
+
+    def lose_response(txn: kvclient.Txn) -> None:
+        if has_committed:
+            commit(txn)
+        raise kvclient.OutcomeUnknown("the response was lost")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(kvclient.Txn, "commit", lose_response)
+        assert "repeat the command" in command("restore apply", 5).err
+    assert command("restore apply -o json").json["restored"] == len(contents(kv)) == 100
+    command("restore apply --reverse")
+    assert contents(kv) == {}
+
+
+def test_until_undoes_a_bad_deployment_and_keeps_every_later_write(
+    cluster: Playground, kv: kvclient.Client, command: Run, tmp_path: Path
+) -> None:
+    names = ("changed", "deleted", "expiring", "rewritten", "deleted later", "recreated and deleted")
+    with following(cluster, tmp_path) as backup:
+        kv.put_many(dict.fromkeys(names, "good"))
+        before = backup.cut()
+        kv.put_many(dict.fromkeys(("changed", "rewritten", "deleted later", "created"), "bad"))
+        kv.delete_many(["deleted", "recreated and deleted"])
+        kv.expire("expiring", 1_000)
+        until = backup.cut()
+        kv.put_many(dict.fromkeys(("rewritten", "recreated and deleted", "created later"), "later"))
+        kv.delete_many(["deleted later", "recreated and deleted"])
+        backup.cut()
+    plan = f"restore plan {tmp_path} --prefix= --at {before} --until {until}"
+    assert command(f"{plan} -o json").json["delete"] == 0
+    assert "The plan is atomic" in command(f"{plan} --delete").out
+    command("restore apply")
+    later = dict.fromkeys(("rewritten", "created later"), "later")
+    assert contents(kv) == dict.fromkeys(names[:3], "good") | later
+    assert kv.get("expiring").ttl_remaining is None
+    command("restore apply --reverse")
+    assert (kv.get("created").text, kv.get("expiring").ttl_remaining > 900) == ("bad", True)
+
+
+def test_keys_of_leases_and_ended_ttls_are_not_restored_and_large_values_are(
+    kv: kvclient.Client, command: Run
+) -> None:
+    large = dict.fromkeys((f"large/{number}" for number in range(4)), "x" * kvclient.VALUE_SIZE_BYTES_MAX)
+    with kv.lease(30) as lease, kv.lock("job"):
+        kv.put("leased", "v", lease=lease)
+        kv.put_many(large | {"empty": ""})
+        kv.put("long", "v", ttl=1_000)
+        kv.put("short", "v", ttl=2)
+        command("backup file")
+    harness.until(lambda: kv.get("short") is None)
+    time.sleep(0.5)  # The plan counts a TTL from the end of the backup's pause, by the wall clock.
+    kv.delete_prefix("", all_keys=True)
+    command("restore plan file --prefix=")
+    command("restore apply")
+    assert contents(kv) == large | {"long": "v", "empty": ""}
+    assert 900 < kv.get("long").ttl_remaining < 999
+
+
+def test_keyspace_is_restored_with_new_revisions_once_it_exists_again(
+    cluster: Playground, kv: kvclient.Client, command: Run
+) -> None:
+    command("etcd create apps")
+    pods = {f"etcd/{{apps}}/pods/{number}": "v" for number in range(100)}
+    kv.put_many(pods)
+    command("backup file")
+    command("etcd drop apps --yes")
+    plan = "restore plan file --keyspace apps --prefix /pods/"
+    assert "kvctl etcd create apps" in command(plan, 6).err
+    harness.until(lambda: "apps" not in command("etcd list").out)
+    command("etcd create apps")
+    command(plan)
+    command("restore apply")
+    assert contents(kv) == pods
+
+
+def test_backup_and_plan_of_another_cluster_are_refused(kv: kvclient.Client, command: Run) -> None:
+    with start_cluster(1, shards=1) as other:
+        elsewhere = f"-e {other.endpoints[0]}"
+        command(f"put k v {elsewhere}")
+        cluster_id = command(f"backup file {elsewhere} -o json").json["cluster_id"]
+        assert "--from-cluster" in command("restore plan file --prefix=", 6).err
+        command(f"restore plan file --prefix= --from-cluster {cluster_id}")
+        assert "was made for the cluster" in command(f"restore apply {elsewhere}", 6).err
+    assert "not an intact plan" in command("restore apply file", 2).err
+    command("restore apply")
+    assert contents(kv) == {"k": "v"}
+
+
+def test_import_skips_existing_keys(kv: kvclient.Client, command: Run) -> None:
+    kv.put_many(orders(1_500))
+    command("backup file")
+    Path("keys").write_text(command("backup keys file -o json").out + "not JSON\n")
+    kv.delete_prefix("order/1")
+    kv.put("order/2", "newer")
+    assert "line 1501" in command("import keys --skip-existing", 2).err
+    assert contents(kv) == orders(1_500) | {"order/2": "newer"}
+    Path("keys").write_text('{"key": "a", "value": "1"}\n{"key": "a", "value": "2"}\n')
+    assert command("import keys --skip-existing -o json").json == {"keys": 1, "skipped": 0, "existing": 1}
+    assert kv.get("a").text == "1"
