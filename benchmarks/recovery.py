@@ -16,11 +16,13 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import math
 import statistics
 import subprocess
 import tempfile
 import threading
 import time
+from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
@@ -29,10 +31,13 @@ from pathlib import Path
 from typing import Any
 
 import kvclient
-from benchmarks.measure import machine, p99_ms, process_memory_mib, steady_puts, summary, usage, verdict
+from benchmarks.measure import machine, p99_ms, process_memory_mib, steady_puts, summary, verdict
 from benchmarks.storage import fill, key
 from benchmarks.systems import PUT_STRONG, Kvnode
+from kvapi.v1.backup_pb2 import BeginBackupRequest
 from kvcommon.times import time_text
+from kvctl.cli.options import Context
+from kvctl.remote.backup_stream import BackupStream
 
 DEFAULTS = {"rounds": 6, "seconds": 15.0}
 VALUE = bytes(100)
@@ -77,9 +82,9 @@ class Follower:
 
 
 @contextmanager
-def following(kvnode: Kvnode, directory: str, python: list[str], *options: str) -> Iterator[Follower]:
+def following(kvnode: Kvnode, directory: str, python: list[str]) -> Iterator[Follower]:
     """Run a continuous backup, from its first restorable cut on."""
-    command = [*python, "-m", "kvctl", "backup", "follow", directory, "-o", "json", *options]
+    command = [*python, "-m", "kvctl", "backup", "follow", directory, "-o", "json"]
     with subprocess.Popen(
         [*command, "--dir", kvnode.playground.directory], stdout=subprocess.PIPE
     ) as process:
@@ -129,17 +134,23 @@ def load(options: argparse.Namespace) -> dict[str, bool]:
     return claims
 
 
-def _cut_cost_ms(kvnode: Kvnode, follower: Follower, keys: int) -> float:
-    """Return the mean CPU time of all nodes for an interval and its cut of `CHANGES_PER_CUT` changes."""
-    costs_ms = []
+def _cut_ms(kvnode: Kvnode, keys: int) -> float:
+    """Return the median time to begin, read and end a delta with `CHANGES_PER_CUT` changes."""
+    context = Context(directory=kvnode.playground.directory)
+    request = BeginBackupRequest(continuous=True)
+    durations_ms = []
     with kvclient.connect_sync(kvnode.playground.uri) as kv:
-        for number in range(CUTS):
-            follower.wait("delta")
+        for number in range(CUTS + 1):
             kv.put_many({key((number + each * 7_919) % keys): VALUE for each in range(CHANGES_PER_CUT)})
-            before = sum(usage(kvnode.playground).cpu_s.values())
-            follower.wait("delta")
-            costs_ms.append(1000 * (sum(usage(kvnode.playground).cpu_s.values()) - before))
-    return statistics.fmean(costs_ms)
+            began = time.monotonic()
+            with BackupStream(context, request, math.inf) as stream:
+                header = stream.begun.header
+                deque(stream if request.since else (), maxlen=0)
+            durations_ms.append(1000 * (time.monotonic() - began))
+            request = BeginBackupRequest(
+                continuous=True, since=header.cut, since_generation=header.generation
+            )
+    return statistics.median(durations_ms[1:])
 
 
 def _peak_mib(label: str, *command: object) -> float:
@@ -215,18 +226,18 @@ def _write_until(kv: kvclient.Client, is_done: threading.Event) -> int:
 def size(options: argparse.Namespace) -> dict[str, bool]:
     """Compare the cuts of a small and a large store, and restore a prefix of the large one."""
     costs_ms = []
+    claims: dict[str, bool] = {}
     for keys in (SMALL_KEYS, options.keys):
         with Kvnode(options.python) as kvnode, tempfile.TemporaryDirectory() as directory:
             fill(kvnode, range(keys), VALUE)
-            with following(kvnode, directory, options.python, "--interval", "500ms") as follower:
-                costs_ms.append(_cut_cost_ms(kvnode, follower, keys))
-                print(f"{keys:,} keys: {costs_ms[-1]:.0f} ms of the nodes' CPU time per cut", flush=True)
-                claims = (
-                    {} if keys == SMALL_KEYS else _undo_deletion(kvnode, follower, directory, options.python)
-                )
+            costs_ms.append(_cut_ms(kvnode, keys))
+            print(f"{keys:,} keys: a cut takes {costs_ms[-1]:.1f} ms", flush=True)
+            if keys != SMALL_KEYS:
+                with following(kvnode, directory, options.python) as follower:
+                    claims = _undo_deletion(kvnode, follower, directory, options.python)
     ratio = costs_ms[1] / costs_ms[0]
     return {
-        f"a cut of the large store costs {ratio:.2f} times as much": ratio <= CUT_COST_FACTOR_MAX,
+        f"a cut of the large store takes {ratio:.2f} times as long": ratio <= CUT_COST_FACTOR_MAX,
         **claims,
     }
 

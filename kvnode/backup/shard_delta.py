@@ -27,6 +27,7 @@ from kvnode.storage.memtable import Table
 from kvnode.types import Index, Shard
 
 SLICE_CHANGES: Final = 256
+REWRITTEN_KEYS_MAX: Final = 10_000
 _DELETED: Final = Version(None)
 
 Step = tuple[bytes, Version | None]
@@ -55,6 +56,8 @@ class ShardDelta(ShardSnapshot):
         self._evicted = events.evicted.copy()
         self._positions = events.positions[first:]
         self._keys = events.keys[first:]
+        self._last_writes: dict[bytes, Index] = {}
+        """The last index of some keys that were written repeatedly. It saves reading a busy key again."""
         self._ended_leases = sorted(state.expiry.leases.ending)
         self._end = self._position  # Recently written rows need no prefetching.
 
@@ -125,10 +128,14 @@ class ShardDelta(ShardSnapshot):
 
     def _unless_rewritten(self, key: bytes, index: Index, staged: dict[bytes, Version]) -> Version | None:
         """Return the key's version, or None if a later step yields it."""
-        if staged and DATA + key in staged:
+        if self._last_writes.get(key, 0) > index or (staged and DATA + key in staged):
             return None
         version = self._version(key)
-        return None if version.effective_index > index else version
+        if version.effective_index <= index:
+            return version
+        if len(self._last_writes) < REWRITTEN_KEYS_MAX:
+            self._last_writes[key] = version.effective_index
+        return None
 
     def _version(self, key: bytes) -> Version:
         row = self._view.get(DATA + key)
