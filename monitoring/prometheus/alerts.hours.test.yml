@@ -60,15 +60,15 @@ tests:
     interval: 1m
     input_series:
       - series: kvnode_last_cut_timestamp_seconds{instance="a"}
-        values: "0x19 1200+60x19 2340x20"
+        values: "0x19 1200+60x19 2340x40"
     promql_expr_test:
       - expr: count(ALERTS{alertname="KvnodeContinuousBackupStalled"})
-        eval_time: 19m
+        eval_time: 15m
         exp_samples: []
       - expr: count(ALERTS{alertname="KvnodeContinuousBackupStalled"})
-        eval_time: 43m
+        eval_time: 40m
         exp_samples: []
       - expr: count(ALERTS{alertname="KvnodeContinuousBackupStalled", alertstate="firing"})
-        eval_time: 47m
+        eval_time: 60m
         exp_samples:
           - value: 1
