@@ -15,8 +15,9 @@ lint:
     FIELD_LOWER_SNAKE_CASE: [kvapi/v1/etcd.proto]
     # These methods differ only in their access policy and their admission.
     RPC_REQUEST_RESPONSE_UNIQUE: [kvapi/v1/keyspaces.proto]
-    RPC_REQUEST_STANDARD_NAME: [kvapi/v1/keyspaces.proto]
-    RPC_RESPONSE_STANDARD_NAME: [kvapi/v1/keyspaces.proto]
+    # The messages of Members.Split are named after one step of a split.
+    RPC_REQUEST_STANDARD_NAME: [kvapi/v1/keyspaces.proto, kvapi/v1/members.proto]
+    RPC_RESPONSE_STANDARD_NAME: [kvapi/v1/keyspaces.proto, kvapi/v1/members.proto]
 breaking:
   use:
     # Keep the generated code compatible, not only the wire format.

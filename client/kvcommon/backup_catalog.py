@@ -22,6 +22,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from itertools import takewhile
 from typing import NamedTuple
 
 from kvapi.v1.backup_pb2 import BackupHeader
@@ -118,16 +119,20 @@ def folders_of(storage: Storage) -> list[Folder]:
 def prune(storage: Storage, origin: str, before_ms: int) -> list[str]:
     """Delete the folders that no cut from `before_ms` on needs, and return their paths.
 
-    A folder is deleted only if a later base of the same generation is verified and precedes that time.
+    A folder is deleted only if a later base of the same generation is verified, and if that base and all cuts
+    before it precede the time. One base with a wrong time therefore deletes nothing.
     """
     own = [folder for folder in folders_of(storage) if folder.origin == origin]
-    for count in range(len(own) - 1, 0, -1):
-        if own[count].time_ms <= before_ms and _verified_base(storage.folder(own[count].name).names()):
-            for folder in own[:count]:
-                storage.folder(folder.name).delete(BASE + VERIFIED)
-                storage.delete_folder(folder.name)
-            return [storage.path_of(folder.name) for folder in own[:count]]
-    return []
+    count = 0
+    for at, folder in enumerate(takewhile(lambda folder: folder.time_ms <= before_ms, own)):
+        names = storage.folder(folder.name).names()
+        count = at if _verified_base(names) else count
+        if any(_time_ms(found["time"]) > before_ms for found in map(_DELTA.fullmatch, names) if found):
+            break
+    for folder in own[:count]:
+        storage.folder(folder.name).delete(BASE + VERIFIED)
+        storage.delete_folder(folder.name)
+    return [storage.path_of(folder.name) for folder in own[:count]]
 
 
 def _verified_base(names: set[str]) -> str:
@@ -163,25 +168,39 @@ class Catalog:
         origin = folders[0].origin
         files: list[tuple[Cut, int]] = []
         """Each base with 0, and each delta with the number of the cut that it follows."""
+        unfinished: set[int] = set()
         for folder in folders:
             inside = storage.folder(folder.name)
             names = inside.names()
             if base := _verified_base(names):
                 files.append((Cut(inside, base, folder.time_ms, origin, folder.number), 0))
+            elif BASE + VERIFIED in names:  # The base follows itself, so nothing leads to it.
+                files.append(
+                    (Cut(inside, base_name(False), folder.time_ms, origin, folder.number), folder.number)
+                )
+            else:
+                unfinished.add(folder.number)
             for found in filter(None, map(_DELTA.fullmatch, names)):
                 cut = Cut(inside, found[0], _time_ms(found["time"]), origin, int(found["number"]))
                 files.append((cut, int(found["since"])))
         files.sort(key=lambda file: (file[0].number, file[0].time_ms))
         self.last_numbers[origin] = max(folders[-1].number, files[-1][0].number if files else 0)
-        known = {folder.number for folder in folders} | {cut.number for cut, _ in files}
+        known = unfinished | {cut.number for cut, since in files if since != cut.number}
         last: Cut | None = None
         for cut, since in files:
             if not since or (last is not None and since <= last.number):
                 cut.previous = last if since else None
+                if cut.previous is not None:
+                    cut.previous.missing = ""  # This delta has the changes of the missing file too.
                 last = cut
                 yield cut
             elif last is not None and since not in known and not last.missing:
-                last.missing = f"the delta with the number {since} is missing before {cut.path}"
+                is_base = since == cut.number
+                last.missing = (
+                    f"{cut.path} is missing"
+                    if is_base
+                    else (f"the file with the number {since} is missing before {cut.path}")
+                )
 
     def gaps(self) -> Iterator[tuple[Cut, Cut]]:
         """Yield the cuts on both sides of each gap in a continuous backup."""
@@ -208,6 +227,7 @@ class Catalog:
         last = {
             (cut.origin, not cut.number): cut for cut in self.cuts if at_ms is None or cut.time_ms <= at_ms
         }
+        last |= {(cut.origin, False): cut for cut in self.cuts if cut.number and cut.time_ms == at_ms}
         by_origin = {cut.origin: cut for cut in sorted(last.values(), key=lambda cut: cut.time_ms)}
         if not by_origin:
             oldest = time_text(min(cut.time_ms for cut in self.cuts))
@@ -219,7 +239,10 @@ class Catalog:
             raise StorageError("GAP", f"the newest cut cannot be restored: {newest.missing}", hint)
         if at_ms is not None and not newest.covers(at_ms):
             raise self._gap_error(newest, at_ms)
-        if len(fitting := [cut for cut in by_origin.values() if at_ms is None or cut.covers(at_ms)]) > 1:
+        fitting = list(by_origin.values())
+        if at_ms is not None:  # A single backup says nothing about a time that a continuous one covers.
+            fitting = [cut for cut in fitting if cut.covers(at_ms) and (cut.number or not newest.number)]
+        if len(fitting) > 1:
             choices = (f"--at {time_text(cut.time_ms)}" if cut.number else cut.path for cut in fitting)
             raise StorageError(
                 "USAGE",

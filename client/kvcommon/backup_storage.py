@@ -202,7 +202,9 @@ class Directory(Storage):
                     stack.enter_context(portable.directory_lock(Path(self._path)))
                 except BlockingIOError:
                     message = f"another backup is being written to {self._path}"
-                    raise StorageError("IN_USE", message, "wait until it has finished") from None
+                    raise StorageError(
+                        "IN_USE", message, "stop it or wait for it, or choose another directory"
+                    ) from None
                 for leftover in filter(_UNFINISHED.fullmatch, self.names()):
                     self.delete(leftover)
             yield

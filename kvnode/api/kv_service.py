@@ -420,6 +420,8 @@ class _Request(Expiring):
             if self._operation is not None:
                 self._operation.cancel()
             self._end(cancellation_error(self._service.services, self._context.deadline))
+            if not self._context.hops:
+                self._log_deletion(None)
 
     def done(self) -> bool:
         """Return True if the request has ended."""
@@ -441,14 +443,19 @@ class _Request(Expiring):
         if claim is not None:
             claim.set(len(response))
             self._call.release_when_sent(claim)
+        if not self._context.hops and self._request is not None:
+            self._service.services.activity.on_response(self._request, response, self._context.user)
+            self._log_deletion(response)
+
+    def _log_deletion(self, response: bytes | None) -> None:
         request = self._request
-        if not self._context.hops and request is not None:
-            user = self._context.user
-            self._service.services.activity.on_response(request, response, user)
-            if isinstance(request, DeletePrefixRequest):
-                self._service.deletions.on_page(request, response, user, self._call.peer)
-            elif isinstance(request, KeyspaceRequest) and (request.delete_range or request.txn) is not None:
-                self._service.deletions.on_keyspace_write(request, response, user, self._call.peer)
+        if isinstance(request, DeletePrefixRequest):
+            self._service.deletions.on_page(request, response, self._context.timeline)
+        elif (
+            isinstance(request, KeyspaceRequest)
+            and (request.delete_range or request.txn or request.drop) is not None
+        ):
+            self._service.deletions.on_keyspace_write(request, response, self._context.timeline)
 
     def _wait_for_room(self, admitted: Admitted, size_bytes: int) -> None:
         assert admitted.claim is not None
@@ -474,6 +481,8 @@ class _Request(Expiring):
         self._end(error)
         if not self._context.hops:
             self._service.services.activity.on_error(self._request, error, self._context.user)
+            if not error.definite:
+                self._log_deletion(None)
         self._call.fail(error, trailers_of(self._context.timeline, self._call.headers))
 
     def _release(self, has_succeeded: bool) -> None:

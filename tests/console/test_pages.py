@@ -61,6 +61,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Setup]:
 def test_overview_shows_a_healthy_cluster_and_its_traffic(tab: Tab, shared: Setup) -> None:
     tab.open(shared.console)
     tab.see("The cluster is healthy: one node may be stopped without an outage.")
+    tab.see("no backup", ".title")
     tab.see("became the leader of shard", "#timeline")
     tab.see("per second", "figure")
     tab.page.get_by_text("Leaders of each shard").click()

@@ -140,6 +140,7 @@ def test_arbitrary_admin_requests_stop_no_node(sent: list[tuple[str, Any]]) -> N
                 "TopologyRequest": service.topology.topology,
                 "MembersRequest": service.topology.members,
                 "NodesRequest": service.members.nodes,
+                "SplitStatusRequest": service.splits.status,
                 "StatusRequest": service.status.status,
                 "CompactRequest": service.status.compact,
                 "TransferLeadershipRequest": service.shards.transfer_leadership,

@@ -7,8 +7,8 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,10 +16,13 @@ import pyrage
 import pytest
 
 import kvclient
+from kvapi.v1.backup_pb2 import BackupChunk
 from kvcommon.backup_catalog import Catalog
+from kvcommon.backup_merge import temporary_database
 from kvcommon.times import time_text
 from kvctl.playground.cluster import Playground
 from kvctl.recovery import follower
+from kvctl.recovery.comparison import Comparison
 from tests.integration.test_interrupted_commands import TIMEOUT_S, started
 from tests.support import harness
 from tests.support.cluster import create_cluster, start_cluster
@@ -210,19 +213,38 @@ def test_lost_changes_lead_to_a_new_base_and_a_reported_gap(
     assert command(f"backup keys {tmp_path} --at {before}").out == ""
 
 
-def test_failed_writes_are_reported_once_and_lose_no_change(
+def test_deleted_files_lead_to_a_new_base(
     cluster: Playground, kv: kvclient.Client, command: Run, tmp_path: Path
 ) -> None:
     with following(cluster, tmp_path) as backup:
         backup.cut()
-        folder = Path(backup.until("delta")["file"]).parent
-        folder.rename(tmp_path / "away")
+        Path(backup.until("delta")["file"]).parent.rename(tmp_path / "away")
         kv.put("k", "v")
-        backup.until("warning")
-        (tmp_path / "away").rename(folder)
+        backup.until("base")
         backup.cut()
     assert command(f"backup keys {tmp_path}").out == "k\n"
-    assert (tmp_path / follower.POSITION).exists()
+
+
+def test_full_disk_loses_no_change_and_a_shorter_retention_frees_it(
+    cluster: Playground, kv: kvclient.Client, command: Run
+) -> None:
+    kv.put("large", os.urandom(200_000))
+    with harness.small_file_system(4 * 1024 * 1024) as directory:
+        for _ in range(2):
+            (directory / follower.POSITION).unlink(missing_ok=True)
+            with following(cluster, directory) as backup:
+                backup.cut()
+        with following(cluster, directory) as backup:
+            backup.cut()
+            with suppress(OSError), (directory / "filler").open("wb", buffering=0) as filler:
+                while True:
+                    filler.write(bytes(512))
+            kv.put("later", os.urandom(20_000))
+            assert "No space left" in backup.until("warning")["message"]
+        with following(cluster, directory, "--keep", "1ms") as backup:
+            backup.until("deleted")
+            backup.cut()
+        assert command(f"backup keys {directory}").out == "large\nlater\n"
 
 
 def test_log_sizes_and_node_log_show_the_accident(
@@ -240,6 +262,8 @@ def test_log_sizes_and_node_log_show_the_accident(
     assert sum(line["deletes"] for line in deletes) == 2_500
     at = time_text(deletes[0]["previous_ms"])
     assert at >= before
+    late = f"restore plan {tmp_path} --prefix order/ --at {time_text(deletes[0]['taken_ms'])}"
+    assert "choose an earlier --at" in "".join(command(f"{late} -o json").json["remarks"])
     sizes = command(f"backup size {tmp_path} --at {at} -o json").json["prefixes"]
     assert [(each["prefix"], each["keys"]) for each in sizes] == [
         ("user/", 1),
@@ -298,9 +322,32 @@ def test_interrupted_plan_continues_and_can_be_reversed_completely(
     with monkeypatch.context() as patch:
         patch.setattr(kvclient.Txn, "commit", lose_response)
         assert "repeat the command" in command("restore apply", 5).err
-    assert command("restore apply -o json").json["restored"] == len(contents(kv)) == 100
+    consumed = list(contents(kv))[:2]
+    kv.delete_many(consumed)
+    assert len(consumed) == 2 * has_committed
+    code = 3 * has_committed
+    assert command("restore apply -o json", code).json["restored"] == len(contents(kv)) == 100 - len(consumed)
     command("restore apply --reverse")
     assert contents(kv) == {}
+
+
+def test_refused_plan_does_not_reverse_another_clients_write(
+    kv: kvclient.Client, command: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kv.put("k", "usual")
+    command("backup file")
+    kv.delete("k")
+    command("restore plan file --prefix k")
+
+    def refuse(txn: kvclient.Txn) -> None:
+        raise kvclient.PermissionDenied("the user may not write", definite=True)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(kvclient.Txn, "commit", refuse)
+        command("restore apply", 6)
+    kv.put("k", "usual")
+    command("restore apply --reverse")
+    assert contents(kv) == {"k": "usual"}
 
 
 def test_until_undoes_a_bad_deployment_and_keeps_every_later_write(
@@ -328,6 +375,45 @@ def test_until_undoes_a_bad_deployment_and_keeps_every_later_write(
     assert (kv.get("created").text, kv.get("expiring").ttl_remaining > 900) == ("bad", True)
 
 
+def test_until_between_cuts_does_not_restore_a_key_that_was_deleted_after_it(
+    kv: kvclient.Client, command: Run
+) -> None:
+    kv.put_many({"config": "good", "token": "valid", "app/barrier/{b}": "1"})
+    command("backup file")
+    kv.put_many({"config": "bad", "app/barrier/{b}": "2"})
+    time.sleep(0.05)
+    until = time_text(time.time_ns() // 1_000_000)
+    kv.delete("token")
+    assert "pass --until now" in command(f"restore plan file --prefix= --until {until}").out
+    command("restore apply")
+    assert contents(kv) == {"config": "good", "app/barrier/{b}": "2"}
+    assert command("restore plan file --prefix= --until now -o json --plan next").json["create"] == 1
+
+
+def test_mistyped_command_or_keyspace_is_refused(kv: kvclient.Client, command: Run) -> None:
+    for word in ("status", "verfy"):
+        assert f"write ./{word}" in command(f"backup {word}", 2).err
+    command("backup ./status")
+    assert "has a keyspace typo" in command("restore plan status --keyspace typo --prefix=", 2).err
+
+
+def test_deltas_that_repeat_the_cut_after_until_are_no_later_changes() -> None:
+    def chunk(revision: int, *keys: bytes, deleted: Sequence[bytes] = ()) -> list[BackupChunk]:
+        numbers = dict.fromkeys(("revisions", "create_revisions", "versions", "hlcs"), [revision] * len(keys))
+        values = [b"%d" % revision] * len(keys)
+        return [
+            BackupChunk(keys=keys, values=values, ttls_ms=[0] * len(keys), deleted_keys=deleted, **numbers)
+        ]
+
+    with temporary_database() as database:
+        comparison = Comparison(database, b"")
+        comparison.add_backup(chunk(1, b"changed", b"deleted"), 0)
+        comparison.add_later_cut(chunk(2, b"changed"))
+        comparison.add_later_delta(chunk(2, b"changed", deleted=[b"deleted"]), overlaps=True)
+        comparison.add_cluster(chunk(2, b"changed"), 0)
+        assert [change.state for change in comparison.changes(1, 0, 10, False)] == ["planned"] * 2
+
+
 def test_keys_of_leases_and_ended_ttls_are_not_restored_and_large_values_are(
     kv: kvclient.Client, command: Run
 ) -> None:
@@ -350,16 +436,24 @@ def test_keys_of_leases_and_ended_ttls_are_not_restored_and_large_values_are(
 def test_keyspace_is_restored_with_new_revisions_once_it_exists_again(
     cluster: Playground, kv: kvclient.Client, command: Run
 ) -> None:
-    command("etcd create apps")
+    command("etcd create apps --max-txn-ops 500 --history-age 7d")
     pods = {f"etcd/{{apps}}/pods/{number}": "v" for number in range(100)}
     kv.put_many(pods)
     command("backup file")
     command("etcd drop apps --yes")
     plan = "restore plan file --keyspace apps --prefix /pods/"
-    assert "kvctl etcd create apps" in command(plan, 6).err
+    create = " ".join(command(plan, 6).err.split()).partition("run kvctl ")[2].partition(",")[0]
     harness.until(lambda: "apps" not in command("etcd list").out)
-    command("etcd create apps")
+    created = command(f"{create} -o json").json
+    assert (created["limits"]["txn_operations_max"], created["retention"]["age_s"]) == (500, 7 * 86_400)
+    harness.until(
+        lambda: any("etcd/{apps}" in str(harness.log_lines(cluster, name)) for name in ("n1", "n2", "n3"))
+    )
     command(plan)
+    command("etcd drop apps --yes")
+    harness.until(lambda: "apps" not in command("etcd list").out)
+    assert "has been dropped since" in command("restore apply", 6).err
+    command("etcd create apps")
     command("restore apply")
     assert contents(kv) == pods
 

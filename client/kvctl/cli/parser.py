@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import difflib
 import itertools
 import math
+import os
 import re
 import sys
 from collections.abc import Container, Sequence
@@ -85,11 +87,20 @@ class Command(TyperCommand):
         return [*options, "--", *positional, *remaining]
 
 
+_COMMON_COMMANDS = ("check", "help", "info", "list", "ls", "restore", "show", "status")
+
+
 class GroupWithDefault(Group):
     """A group whose first command runs if the first argument names no command, as in `kvctl backup PATH`."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        return super().parse_args(ctx, self.with_command(args))
+        completed = self.with_command(args)
+        word = args[0] if len(completed) > len(args) and args else ""
+        guessed = difflib.get_close_matches(word, [*self.commands, *_COMMON_COMMANDS], cutoff=0.8)
+        if guessed and word.isalpha() and not os.path.exists(word) and not ctx.resilient_parsing:
+            hint = f"the commands are {', '.join(self.commands)}; write ./{word} if you mean a file"
+            ctx.fail(f"{word} is not a command; {hint}")
+        return super().parse_args(ctx, completed)
 
     def with_command(self, args: list[str]) -> list[str]:
         """Return the arguments with the command's name first, unless they ask for the group's help."""

@@ -375,7 +375,8 @@ def _period(source: str) -> tuple[dict[str, Any], list[str]]:
     gaps = list(catalog.gaps())
     data = {"cuts": len(times_ms), "oldest_ms": min(times_ms), "gaps": [_gap_json(*gap) for gap in gaps]}
     cuts = f"{count_text(len(times_ms), 'cut')} from {time_text(min(times_ms))} to {time_text(max(times_ms))}"
-    return data, [cuts, *(_gap_text(*gap) for gap in gaps)]
+    unread = "only the cut above was read; --at verifies another one"
+    return data, [f"{cuts}; {unread}", *(_gap_text(*gap) for gap in gaps)]
 
 
 def _gap_json(before: Cut, after: Cut) -> dict[str, Any]:
@@ -514,25 +515,23 @@ def log(
         catalog = Catalog.of(source)
         to_ms = optional_time_ms("--until", until) or max((cut.time_ms for cut in catalog.cuts), default=0)
         from_ms = to_ms - DEFAULT_PERIOD_MS if since is None else optional_time_ms("--since", since) or 0
-        cuts = sorted(
-            (cut for cut in catalog.cuts if from_ms <= cut.time_ms <= to_ms), key=lambda cut: cut.time_ms
-        )
+        cuts = [cut for cut in catalog.cuts if from_ms <= cut.time_ms <= to_ms]
         if not cuts:
-            message = (
-                f"{catalog.place} has no cut between {time_text(max(0, from_ms))} and {time_text(to_ms)}"
-            )
+            period = f" between {time_text(max(0, from_ms))} and {time_text(to_ms)}" if catalog.cuts else ""
+            message = f"{catalog.place} is no directory or prefix with a cut{period}"
             raise StorageError(
                 "NOT_FOUND", message, "check the path, or see kvctl backup verify for its period"
             )
         gaps = {after: before for before, after in catalog.gaps()}
-        previous_ms = max((cut.time_ms for cut in catalog.cuts if cut.time_ms < from_ms), default=0)
         with closing(open_files(cuts, read_identities(identity))) as files:
             for cut, file in files:
                 if before := gaps.get(cut):
                     gap = {"kind": "gap", **_gap_json(before, cut)}
                     yield Result(gap, [verbatim(_gap_text(before, cut))], is_line=True)
-                yield from _log_lines(context, file, selected, previous_ms, has_keys)
-                previous_ms = cut.time_ms
+                yield from _log_lines(context, file, selected, (cut.previous or cut).time_ms, has_keys)
+        if cuts[-1].missing and cuts[-1] not in gaps.values():
+            message = f"the cuts after {time_text(cuts[-1].time_ms)} cannot be read: {cuts[-1].missing}"
+            raise StorageError("GAP", message, "put the file back")
     if not context.as_json:
         note(f"read {count_text(len(cuts), 'cut')} from {time_text(cuts[0].time_ms)} on; see --since")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from itertools import islice
 from pathlib import Path
@@ -42,6 +42,8 @@ from kvctl.recovery.plan_file import (
 
 if TYPE_CHECKING:
     from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
+    from kvapi.v1.cluster_pb2 import TopologyResponse
+    from kvcommon.backup_catalog import Cut
     from kvctl.recovery.comparison import Comparison
 
 SHOWN_KEYS_MAX = 10
@@ -92,28 +94,68 @@ def plan_(
     from kvctl.remote.backup_stream import BackupStream
 
     selected = native_prefix(context, prefix, keyspace)
+    began_ms = int(time.time() * 1000)
     at_ms = optional_time_ms("--at", at)
     until_ms = optional_time_ms("--until", until)
     if delete and until is None:
         raise usage("--delete needs --until", "pass --until now to delete every key that the backup lacks")
     check_replaceable(file)
     with context.admin() as admin:
-        cluster_id = admin.topology().cluster_id
+        topology = admin.topology()
     with opened(context, source, at_ms, identity) as (path, backup), temporary_database() as database:
         header = backup.header
-        _check_backup(header, path, from_cluster or cluster_id, until_ms)
+        _check_backup(header, path, from_cluster or topology.cluster_id, until_ms)
         comparison = Comparison(database, selected)
         comparison.add_backup(_shown(context, "Reading the backup", backup), header.taken_ms)
-        if until_ms is not None and source != "-":
-            _add_later_cuts(context, comparison, source, header, until_ms, identity)
+        cuts = _Cuts(context, source, header, identity)
+        later_ms = 0
+        if until_ms is not None and until_ms < began_ms:
+            later_ms = cuts.add_those_around(until_ms, comparison)
+        deletes = cuts.deletes_of_own_delta(selected)
         with BackupStream(context, BeginBackupRequest(prefix=selected)) as stream:
             live = stream.begun.header
             now_ms = int(time.time() * 1000)
             comparison.add_cluster(_shown(context, "Reading the cluster", stream), now_ms)
+        if keyspace and not comparison.has_keyspace(keyspace):
+            raise usage(
+                f"neither the backup nor the cluster has a keyspace {keyspace}", "see kvctl etcd list"
+            )
         changes = comparison.changes(len(live.cut), now_ms, until_ms, delete)
-        write_plan(file, Subject(live.cluster_id, live.generation, path, header.taken_ms), changes)
+        write_plan(
+            file,
+            Subject(live.cluster_id, live.generation, path, header.taken_ms, comparison.live_keyspaces),
+            changes,
+        )
+    remarks = list(_remarks(until is not None, deletes, live.pending_eventual, topology))
     with open_plan(file) as plan:
-        return _describe_plan(context, plan, file, comparison.counts, until is not None)
+        later = None if until is None else time_text(later_ms) if later_ms else "now"
+        return _describe_plan(context, plan, file, comparison.counts, later, remarks)
+
+
+def _remarks(
+    has_until: bool, deletes: int, pending_eventual: int, topology: TopologyResponse
+) -> Iterator[str]:
+    """Yield what the plan cannot know. `deletes` counts those in the five seconds or so before the cut."""
+    from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE
+
+    if not has_until:
+        yield "Keys that were deleted on purpose since the cut come back too."
+    if deletes:
+        yield (
+            f"Warning: the cut already lacks {count_text(deletes, 'key')} that the cut before it has. If the "
+            "accident had begun by then, choose an earlier --at with kvctl backup log."
+        )
+    unseen = [f"{count_text(pending_eventual, 'eventual write')} outside the log"] * bool(pending_eventual)
+    unseen += [
+        f"the eventual writes that {member.name} may hold"
+        for member in topology.members
+        if member.state != NODE_STATE_ACTIVE
+    ]
+    if unseen:
+        yield (
+            f"Warning: the plan cannot see {' and '.join(unseen)}, and supersedes those of its keys. To keep "
+            "them, make the plan once kvctl health is green."
+        )
 
 
 def _check_backup(header: BackupHeader, path: str, cluster_id: str, until_ms: int | None) -> None:
@@ -131,30 +173,61 @@ def _check_backup(header: BackupHeader, path: str, cluster_id: str, until_ms: in
         )
 
 
-def _add_later_cuts(
-    context: Context,
-    comparison: Comparison,
-    source: str,
-    header: BackupHeader,
-    until_ms: int,
-    identity: str | None,
-) -> None:
-    from kvcommon.backup_catalog import Catalog
-    from kvcommon.backup_encryption import read_identities
-    from kvcommon.backup_merge import open_cut, open_files
-    from kvcommon.backup_series import origin_of
+class _Cuts:
+    """Reads the other cuts that the source has of the backup's cluster and generation."""
 
-    catalog = Catalog.of(source)
-    first = catalog.first_from(until_ms, origin_of(header))
-    if first is None:
-        return
-    identities = read_identities(identity)
-    with open_cut(first, identities, lambda done, total: None) as backup:
-        comparison.add_later_cut(_shown(context, "Reading the cut after --until", backup))
-    deltas = [cut for cut in catalog.cuts if cut.previous and cut.origin == first.origin]
-    with closing(open_files([cut for cut in deltas if cut.time_ms > first.time_ms], identities)) as files:
-        chunks = (chunk for _, file in files for chunk in file)
-        comparison.add_later_delta(_shown(context, "Reading the later changes", chunks))
+    def __init__(self, context: Context, source: str, header: BackupHeader, identity: str | None) -> None:
+        from kvcommon.backup_catalog import Catalog
+        from kvcommon.backup_encryption import read_identities
+        from kvcommon.backup_series import origin_of
+
+        self._context = context
+        self._taken_ms = header.taken_ms
+        self._identities = read_identities(identity)
+        cuts = [] if source == "-" else Catalog.of(source).cuts
+        self._cuts = sorted(
+            (cut for cut in cuts if cut.origin == origin_of(header)), key=lambda cut: cut.time_ms
+        )
+
+    def deletes_of_own_delta(self, prefix: bytes) -> int:
+        """Count the keys with a prefix that were deleted just before the cut that is restored."""
+        from kvcommon.backup_merge import open_files
+
+        own = [cut for cut in self._cuts if cut.previous and cut.time_ms == self._taken_ms]
+        with closing(open_files(own, self._identities)) as files:
+            keys = (key for _, file in files for chunk in file for key in chunk.deleted_keys)
+            return sum(key.startswith(prefix) for key in keys)
+
+    def add_those_around(self, until_ms: int, comparison: Comparison) -> int:
+        """Add what is known about the time around --until. Return the time of the next cut, or 0."""
+        from kvcommon.backup_merge import open_files
+
+        if earlier := [cut for cut in self._cuts if self._taken_ms < cut.time_ms <= until_ms]:
+            self._add(earlier[-1], "Reading the cut before --until", comparison.add_earlier_cut)
+        else:
+            comparison.add_earlier_cut(None)
+        later = [cut for cut in self._cuts if cut.time_ms >= until_ms]
+        if not later:
+            return 0
+        state = self._add(later[0], "Reading the cut after --until", comparison.add_later_cut)
+        deltas = [cut for cut in later[1:] if cut.previous]
+        with (
+            closing(open_files(deltas, self._identities)) as files,
+            track_progress(
+                "Reading the later changes", "delta", self._context.as_json, is_logged=True
+            ) as progress,
+        ):
+            for done, (_, file) in enumerate(files):
+                comparison.add_later_delta(file, overlaps=not done and file.header.since != state.cut)
+                progress.advance_to(done + 1, len(deltas))
+        return later[0].time_ms
+
+    def _add(self, cut: Cut, action: str, add: Callable[[Iterable[BackupChunk]], None]) -> BackupHeader:
+        from kvcommon.backup_merge import open_cut
+
+        with open_cut(cut, self._identities, lambda done, total: None) as backup:
+            add(_shown(self._context, action, backup))
+            return backup.header
 
 
 def _shown(context: Context, action: str, chunks: Iterable[BackupChunk]) -> Iterator[BackupChunk]:
@@ -165,10 +238,11 @@ def _shown(context: Context, action: str, chunks: Iterable[BackupChunk]) -> Iter
 
 
 def _describe_plan(
-    context: Context, plan: PlanFile, file: Path, counts: Counter[str], has_until: bool
+    context: Context, plan: PlanFile, file: Path, counts: Counter[str], later: str | None, remarks: list[str]
 ) -> Result:
+    """Show a plan. `later` is the first known time after --until, or None without that option."""
     from kvctl.recovery.application import TO_APPLY, is_atomic
-    from kvctl.recovery.comparison import CHANGED_SINCE
+    from kvctl.recovery.comparison import CHANGED_SINCE, DELETED_NEAR_END
 
     actions = Counter(change.action for change in plan.changes(State.PLANNED))
     reasons = Counter(change.reason for change in plan.changes(State.KEPT))
@@ -181,8 +255,13 @@ def _describe_plan(
         f"{totals}; {reasons.total():,} kept, {counts['equal']:,} equal, "
         f"{counts['newer']:,} newer than the backup",
     ]
-    if reasons[CHANGED_SINCE] and not has_until:
+    if reasons[CHANGED_SINCE] and later is None:
         parts.append("To undo changed values too, pass the end of the accident as --until.")
+    if doubtful := reasons[DELETED_NEAR_END]:
+        parts.append(
+            f"To restore {count_text(doubtful, 'key')} with no known time of deletion, pass --until {later}."
+        )
+    parts += remarks
     if not actions:
         parts.append(
             "There is nothing to restore. If keys are missing, check --prefix, or choose an earlier --at."
@@ -203,6 +282,7 @@ def _describe_plan(
         "equal": counts["equal"],
         "newer": counts["newer"],
         "is_atomic": atomic,
+        "remarks": remarks,
     }
     return Result(data, parts)
 
@@ -222,7 +302,8 @@ def _listed(context: Context, plan: PlanFile, file: Path, title: str, state: Sta
         )
         for change in islice(plan.changes(state), SHOWN_KEYS_MAX)
     ]
-    yield Table(("key", "cluster", "backup", last), rows, title, data="key cluster backup")
+    seen = "before" if state is State.CONFLICT else "cluster"
+    yield Table(("key", seen, "backup", last), rows, title, data=f"key {seen} backup")
     if total > len(rows):
         yield verbatim(
             f"and {total - len(rows):,} more; see kvctl restore show {shlex.quote(str(file))} --state {state}"
@@ -247,7 +328,7 @@ def apply_(
     The command lists such conflicts, and then exits with code 3. It records its progress in the plan, so it
     can be repeated after a failure or an interruption.
     """
-    from kvctl.recovery.application import TO_APPLY, TO_REVERSE, apply
+    from kvctl.recovery.application import CHANGED_SINCE_RESTORE, TO_APPLY, TO_REVERSE, apply
     from kvctl.remote.store import open_client
 
     states = TO_REVERSE if reverse else TO_APPLY
@@ -265,6 +346,10 @@ def apply_(
             failure.hint = "; ".join(filter(None, (advice, "repeat the command to continue")))
             raise
         counts = plan.counts()
+        # A key that was never restored needs no reversal.
+        has_failed = any(
+            not reverse or each.reason == CHANGED_SINCE_RESTORE for each in plan.changes(State.CONFLICT)
+        )
         parts = list(_listed(context, plan, file, "Conflicts, which were not written", State.CONFLICT))
     summary = f"{'reversed' if reverse else 'restored'}  {count_text(written, 'key')}"
     earlier = counts[State.REVERSED if reverse else State.RESTORED] - written
@@ -278,13 +363,16 @@ def apply_(
     if counts[State.RESTORED] and not reverse:
         parts.append(verbatim(f"To undo this, run: kvctl restore apply {shlex.quote(str(file))} --reverse"))
     data = {"written": written, **{state.value: counts[state] for state in State}}
-    return Result(data, parts, ExitCode.COMPARE_FAILED if counts[State.CONFLICT] else ExitCode.OK)
+    return Result(data, parts, ExitCode.COMPARE_FAILED if has_failed else ExitCode.OK)
 
 
 def _check_cluster(context: Context, subject: Subject, file: Path) -> None:
     """Refuse another cluster or generation, in which the plan's revisions and missing keys mean nothing."""
+    from kvctl.remote.keyspaces import list_keyspaces
+
     with context.admin() as admin:
         live = admin.topology()
+        keyspaces = {each.info.name for each in list_keyspaces(admin)} if subject.keyspaces else set()
     if (live.cluster_id, live.generation) != (subject.cluster_id, subject.generation):
         raise CliError(
             ExitCode.REFUSED,
@@ -293,6 +381,9 @@ def _check_cluster(context: Context, subject: Subject, file: Path) -> None:
             + (live.cluster_id if live.cluster_id != subject.cluster_id else "another one with that id"),
             "check the endpoints, or make a new plan",
         )
+    if dropped := sorted({*subject.keyspaces} - keyspaces):
+        message = f"the keyspace {dropped[0]} has been dropped since {file} was made"
+        raise CliError(ExitCode.REFUSED, "KEYSPACE_ERROR", message, "make a new plan")
 
 
 @command(group, "show", takes_bytes=True)

@@ -11,13 +11,14 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
 
-from kvclient import Client, Delete, Key, Put, PutResult, Value
-from kvctl.recovery.plan_file import Change, PlanFile, State
+from kvclient import Client, Delete, Key, KvError, Put, PutResult, Value
+from kvctl.recovery.plan_file import TTL_ENDED, Change, PlanFile, State
 
 TRANSACTION_KEYS_MAX = 64
 """A transaction has at most 128 comparisons and operations."""
 TRANSACTION_SIZE_BYTES_MAX = 3 * 1024 * 1024
 TTL_S_MIN = 0.1
+CHANGED_SINCE_RESTORE = "it has changed since it was restored"
 TO_APPLY = (State.PLANNED, State.REVERSED)
 TO_REVERSE = (State.RESTORED,)
 
@@ -45,7 +46,7 @@ def apply(
 ) -> int:
     """Write the keys with these states, and return how many were written. Raises the errors of the SDK."""
     try:
-        plan.save(_settled(client, plan.in_flight()))
+        plan.save(_after_interruption(client, plan.in_flight()))
         written = 0
         done = 0
         last: Change | None = None
@@ -69,12 +70,16 @@ def _target(change: Change) -> tuple[bytes | None, int]:
     return change.after, change.after_expires_ms
 
 
+def _has_expired(change: Change) -> bool:
+    _, expires_ms = _target(change)
+    return 0 < expires_ms / 1000 < time.time() + TTL_S_MIN
+
+
 def _operation(change: Change) -> Put | Delete:
     value, expires_ms = _target(change)
-    ttl_s = expires_ms / 1000 - time.time()
-    if value is None or (expires_ms and ttl_s < TTL_S_MIN):
+    if value is None or (change.state == State.RESTORED and _has_expired(change)):
         return Delete(change.key)
-    return Put(change.key, value, ttl=ttl_s if expires_ms else None)
+    return Put(change.key, value, ttl=max(TTL_S_MIN, expires_ms / 1000 - time.time()) if expires_ms else None)
 
 
 def _written(change: Change, revision: int) -> Change:
@@ -84,39 +89,68 @@ def _written(change: Change, revision: int) -> Change:
 
 def _write(plan: PlanFile, client: Client, changes: list[Change]) -> int:
     """Write the keys in one transaction, without those that have changed. Return their number."""
+    ended = [change for change in changes if change.state != State.RESTORED and _has_expired(change)]
+    plan.save(change._replace(state=State.KEPT, reason=TTL_ENDED) for change in ended)
+    changes = [change for change in changes if change not in ended]
     while changes:
         plan.save(change._replace(is_in_flight=True) for change in changes)
         plan.commit()
         conditions = (Key(change.key).revision == change.revision for change in changes)
-        result = client.txn().if_(*conditions).then(*map(_operation, changes)).commit()
+        try:
+            result = client.txn().if_(*conditions).then(*map(_operation, changes)).commit()
+        except KvError as error:
+            if error.definite:
+                plan.save(changes)
+            raise
         if result.succeeded:
             revisions = (put.revision if isinstance(put, PutResult) else 0 for put in result.results)
             plan.save(map(_written, changes, revisions))
             break
-        checked = _settled(client, changes)
-        plan.save(checked)
-        changes = [new for new, old in zip(checked, changes, strict=True) if new.state == old.state]
+        plan.save(changes)
+        changed = {
+            change.key: change._replace(state=State.MATCHES) if _matches(change, live) else _conflict(change)
+            for change, live in _read(client, changes)
+            if _revision(live) != change.revision
+        }
+        plan.save(changed.values())
+        changes = [change for change in changes if change.key not in changed]
     return len(changes)
 
 
-def _settled(client: Client, changes: Sequence[Change]) -> list[Change]:
-    """Read the keys, and return their new states."""
+def _after_interruption(client: Client, changes: Sequence[Change]) -> list[Change]:
+    """Find out whether the transaction with these keys has committed, and return their new states.
+
+    It has not if a key still has its old revision, which does not show for a missing key. Otherwise it has if
+    any key has its planned value, and the other keys have then changed since.
+    """
+    found = _read(client, changes)
+    is_unchanged = any(live is not None and live.revision == change.revision for change, live in found)
+    if is_unchanged or not any(_matches(change, live) for change, live in found):
+        return [change._replace(is_in_flight=False) for change in changes]
+    return [
+        _written(change, _revision(live)) if _matches(change, live) else _conflict(change)
+        for change, live in found
+    ]
+
+
+def _read(client: Client, changes: Sequence[Change]) -> list[tuple[Change, Value | None]]:
     found = client.get_many([change.key for change in changes]) if changes else {}
-    return [_state_of(change, found[change.key]) for change in changes]
+    return [(change, found[change.key]) for change in changes]
 
 
-def _state_of(change: Change, live: Value | None) -> Change:
-    revision = 0 if live is None else live.revision
+def _revision(live: Value | None) -> int:
+    return 0 if live is None else live.revision
+
+
+def _matches(change: Change, live: Value | None) -> bool:
+    """Return True if the key is as its next write would leave it."""
     value, expires_ms = _target(change)
-    if revision == change.revision:
-        return change._replace(is_in_flight=False)
     if live is None:
-        matches = value is None
-    else:
-        matches = live.value == value and not live.lease and (live.ttl_remaining is None) == (not expires_ms)
-    if matches and change.is_in_flight:
-        return _written(change, revision)
-    if matches:
-        return change._replace(state=State.MATCHES)
-    since = "it was restored" if change.state == State.RESTORED else "the plan was made"
-    return change._replace(state=State.CONFLICT, reason=f"it has changed since {since}", is_in_flight=False)
+        return value is None
+    return live.value == value and not live.lease and (live.ttl_remaining is None) == (not expires_ms)
+
+
+def _conflict(change: Change) -> Change:
+    was_restored = change.state == State.RESTORED
+    reason = CHANGED_SINCE_RESTORE if was_restored else "it has changed since the plan was made"
+    return change._replace(state=State.CONFLICT, reason=reason, is_in_flight=False)

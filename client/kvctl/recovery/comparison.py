@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from kvapi.v1.backup_pb2 import BackupChunk
+from kvapi.v1.keyspaces_pb2 import KeyspaceInfo
 from kvclient import VALUE_SIZE_BYTES_MAX
 from kvcommon.backup_merge import Row, rows_of
 from kvcommon.hashing import shard_of
@@ -19,9 +20,10 @@ from kvcommon.keyspaces import split_key
 from kvctl.cli.errors import CliError, ExitCode
 from kvctl.cli.format import HLC_COUNTER_BITS
 from kvctl.formats.jsonl import is_coordination_key
-from kvctl.recovery.plan_file import Change, State
+from kvctl.recovery.plan_file import TTL_ENDED, Change, State
 
 CHANGED_SINCE = "it has changed since"
+DELETED_NEAR_END = "it may have been deleted after --until"
 CREATED_SINCE = "it is not in the backup, and --delete is not given"
 
 
@@ -43,11 +45,12 @@ class Comparison:
         """The number of keys that are "equal", and of those that are "newer" than the backup."""
         self._database = database
         self._prefix = prefix
-        self._keyspaces: dict[str, set[str]] = {}
+        self._keyspaces: dict[str, dict[str, KeyspaceInfo]] = {}
         self._has_later_cut = False
         for table in ("old", "live"):
             database.execute(f"CREATE TABLE {table} (key PRIMARY KEY, {', '.join(_Side._fields)})")
         database.execute("CREATE TABLE later (key PRIMARY KEY, revision)")
+        database.execute("CREATE TABLE earlier (key PRIMARY KEY)")
 
     def add_backup(self, chunks: Iterable[BackupChunk], taken_ms: int) -> None:
         """Add the state to restore."""
@@ -57,6 +60,17 @@ class Comparison:
         """Add the present state."""
         self._add("live", chunks, taken_ms)
 
+    def add_earlier_cut(self, chunks: Iterable[BackupChunk] | None) -> None:
+        """Add the last state before the end of the accident. None stands for the state to restore.
+
+        A delete has no timestamp, so only the keys that this state lacks are known to be deleted by then.
+        """
+        if chunks is None:
+            self._database.execute("INSERT INTO earlier SELECT key FROM old")
+        for chunk in chunks or ():
+            rows = ((row.key,) for row in self._selected(chunk))
+            self._database.executemany("INSERT INTO earlier VALUES (?)", rows)
+
     def add_later_cut(self, chunks: Iterable[BackupChunk]) -> None:
         """Add a state from after the accident. A key that now differs from it has changed since."""
         self._has_later_cut = True
@@ -64,19 +78,34 @@ class Comparison:
             rows = ((row.key, row.revision) for row in self._selected(chunk))
             self._database.executemany("INSERT INTO later VALUES (?, ?)", rows)
 
-    def add_later_delta(self, chunks: Iterable[BackupChunk]) -> None:
-        """Add changes after that state. They reveal the keys that were written and deleted again."""
+    def add_later_delta(self, chunks: Iterable[BackupChunk], overlaps: bool) -> None:
+        """Add changes after that state. They reveal the keys that were written and deleted again.
+
+        A delta `overlaps` if it begins before the state, so that it repeats changes. A put shows that by its
+        revision. A delete cannot, but a key that exists in the state is known to have changed anyway.
+        """
+        mark = "REPLACE INTO later SELECT ?1, -1 WHERE ?2 IS NOT (SELECT revision FROM later WHERE key = ?1)"
         for chunk in chunks:
-            keys = ((key,) for key in (*chunk.keys, *chunk.deleted_keys) if key.startswith(self._prefix))
-            self._database.executemany("REPLACE INTO later VALUES (?, -1)", keys)
+            self._database.executemany(mark, ((row.key, row.revision) for row in self._selected(chunk)))
+            deleted = () if overlaps else chunk.deleted_keys
+            self._database.executemany(mark, ((key, 0) for key in deleted if key.startswith(self._prefix)))
+
+    @property
+    def live_keyspaces(self) -> list[str]:
+        """The cluster's keyspaces that the prefix concerns."""
+        return sorted(self._keyspaces["live"])
+
+    def has_keyspace(self, name: str) -> bool:
+        """Return True if the backup or the cluster has this keyspace."""
+        return any(name in names for names in self._keyspaces.values())
 
     def _selected(self, chunk: BackupChunk) -> Iterator[Row]:
         return (row for row in rows_of(chunk) if row.key.startswith(self._prefix))
 
     def _add(self, table: str, chunks: Iterable[BackupChunk], taken_ms: int) -> None:
-        keyspaces = self._keyspaces[table] = set()
+        keyspaces = self._keyspaces[table] = {}
         for chunk in chunks:
-            keyspaces.update(keyspace.info.name for keyspace in chunk.keyspaces)
+            keyspaces.update((keyspace.info.name, keyspace.info) for keyspace in chunk.keyspaces)
             rows = (
                 (
                     row.key,
@@ -101,12 +130,15 @@ class Comparison:
         """
         columns = ", ".join(f"{table}.{name}" for table in ("old", "live") for name in _Side._fields)
         size = len(_Side._fields)
-        for key, later_revision, *sides in self._database.execute(
-            f"SELECT key, later.revision, {columns} FROM (SELECT key FROM old UNION SELECT key FROM live) "
+        for key, is_in_earlier_cut, later_revision, *sides in self._database.execute(
+            f"SELECT key, key IN earlier, later.revision, {columns} "
+            "FROM (SELECT key FROM old UNION SELECT key FROM live) "
             "LEFT JOIN old USING (key) LEFT JOIN live USING (key) LEFT JOIN later USING (key) ORDER BY key"
         ):
             old = _Side(*sides[:size])
             live = _Side(*sides[size:])
+            if may_delete and live.value is not None and 0 < (old.expires_ms or 0) <= now_ms:
+                old = old._replace(value=None, expires_ms=None)
             if until_ms is None:
                 has_changed = live.value is not None
             else:
@@ -119,6 +151,7 @@ class Comparison:
                 self.counts["newer"] += 1
             else:
                 reason = _obstacle(key, old, live, now_ms, may_delete) or CHANGED_SINCE * has_changed
+                reason = reason or DELETED_NEAR_END * (is_in_earlier_cut and live.value is None)
                 if not reason:
                     self._check_keyspace(key)
                 yield Change(
@@ -140,8 +173,22 @@ class Comparison:
                 ExitCode.REFUSED,
                 "KEYSPACE_ERROR",
                 f"the keyspace {name} has been dropped, and could not be created over restored keys",
-                f"run kvctl etcd create {name}, and then make the plan again",
+                f"run {_create_command(self._keyspaces['old'][name])}, and make the plan again; then restart "
+                "the keyspace's clients, because its revisions begin again",
             )
+
+
+def _create_command(info: KeyspaceInfo) -> str:
+    retention = info.retention
+    options = {
+        "history-age": retention.age_ms and f"{retention.age_ms}ms",
+        "history-revisions": retention.revisions,
+        "history-size-mib": retention.size_bytes_max >> 20,
+        "max-txn-ops": info.request_limits.txn_operations_max,
+        "max-request-bytes": info.request_limits.request_size_bytes_max,
+    }
+    given = (f"--{name} {value}" for name, value in options.items() if value)
+    return " ".join(["kvctl etcd create", info.name, *given])
 
 
 def _has_same_lifetime(old: _Side, live: _Side) -> bool:
@@ -151,10 +198,10 @@ def _has_same_lifetime(old: _Side, live: _Side) -> bool:
 
 def _obstacle(key: bytes, old: _Side, live: _Side, now_ms: int, may_delete: bool) -> str:
     """Return the reason why the key cannot be restored, or an empty string."""
-    if old.is_leased or live.is_leased or is_coordination_key(key):
+    if old.is_leased or live.is_leased or is_coordination_key(key, in_namespaces=True):
         return "it belongs to a lease, a lock or a barrier"
     if old.expires_ms and old.expires_ms <= now_ms:
-        return "its TTL has ended"
+        return TTL_ENDED
     if max(len(old.value or b""), len(live.value or b"")) > VALUE_SIZE_BYTES_MAX:
         return "its value is so large that only etcd's API can write it"
     return CREATED_SINCE if old.value is None and not may_delete else ""

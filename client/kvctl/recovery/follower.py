@@ -5,10 +5,13 @@ Invariant 43:
 - The position advances only after a delta has been stored and read back.
 - A delta follows only a cut from which the leaders know all changes. Otherwise a new base is taken.
 - The deltas continue while a base is read on another thread, so a slow base causes no gap.
+- The numbers of the files follow the order of their cuts, even while one process takes over from another. The
+  new one claims the backup before its first cut, and the old one checks the claim after each of its cuts.
 """
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import threading
@@ -25,7 +28,7 @@ from kvcommon import backup_catalog
 from kvcommon.backup_catalog import BASE, CUT_AGE_MS_MAX, Catalog
 from kvcommon.backup_encryption import Encryption
 from kvcommon.backup_format import InvalidBackup, encode_backup
-from kvcommon.backup_series import mark_verified, open_backup, origin_of
+from kvcommon.backup_series import VERIFIED, mark_verified, open_backup, origin_of
 from kvcommon.backup_storage import Storage, StorageError
 from kvcommon.times import DAY_MS, time_text
 from kvctl.cli.errors import CliError, ExitCode
@@ -34,6 +37,10 @@ from kvctl.remote.backup_stream import BackupStream
 
 POSITION = "position.json"
 """The last stored cut, from which a restarted process continues. It cannot decrypt the files themselves."""
+WRITER = "writer"
+"""A random name of the process that has started last."""
+NUMBERS_SKIPPED = 1_000_000
+"""A new process leaves this many numbers to the files that its predecessor may still store."""
 DELTAS_SIZE_BYTES_MIN = 64 * 1024 * 1024
 """A new base is due once the deltas exceed both this size and their base, which bounds a restore's work."""
 REPORT_INTERVAL_S = 60.0
@@ -61,6 +68,8 @@ class _Position:
     generation: int
     number: int
     cut: list[int]
+    keys: list[str]
+    """The public keys for which the files are encrypted."""
     base_ms: int
     base_size_bytes: int = 0
     deltas_size_bytes: int = 0
@@ -109,7 +118,8 @@ class Follower:
 
     def __post_init__(self) -> None:
         self._encryption = Encryption(self.public_keys) if self.public_keys else None
-        self._writer = os.urandom(8).hex()
+        self._keys = sorted(self.public_keys)
+        self._writer = os.urandom(8).hex().encode()
         self._position: _Position | None = None
         self._is_restorable = False
         """True if a verified base leads to the position."""
@@ -117,6 +127,9 @@ class Follower:
         self._last_delta_ms = 0
         self._last_numbers: dict[str, int] = {}
         self._folder = self.storage
+        """The folder for the next delta."""
+        self._base_folder = self.storage
+        """The folder of the latest verified base."""
         self._base: Future[_Stored] | None = None
         self._pruning: Future[list[str]] | None = None
         self._next_base = _Backoff(BASE_RETRY_S_MAX)
@@ -134,7 +147,7 @@ class Follower:
         """
         with self.storage.reserve(""), ThreadPoolExecutor(2, "kvctl-backup") as pool:
             try:
-                self._resume()
+                yield from self._resume(pool)
                 while True:
                     yield from self._step(pool)
             finally:
@@ -144,7 +157,7 @@ class Follower:
         now = time.monotonic()
         try:
             if self._pruning is not None and self._pruning.done():
-                yield from self._on_pruned(self._pruning)
+                yield from self._on_pruned()
             elif self._base is not None and self._base.done():
                 yield from self._on_base(self._base, pool)
             elif self._base is None and self._needs_base() and now >= self._next_base.due:
@@ -159,6 +172,8 @@ class Follower:
                 else:
                     time.sleep(min(left_s, RETRY_S_MIN))
         except FAILURES as error:
+            if self._position is not None and getattr(error, "errno", 0) in (errno.ENOSPC, errno.EDQUOT):
+                self._maybe_prune(pool, self._position.origin)
             is_transient = getattr(error, "code", None) is ExitCode.UNAVAILABLE
             if getattr(error, "reason", "") == "IN_USE" or not (self._has_stored or is_transient):
                 raise
@@ -171,46 +186,45 @@ class Follower:
 
     # ---- the position --------------------------------------------------------------------------------------
 
-    def _resume(self) -> None:
-        """Continue from the stored position if the files lead to it, and claim the backup."""
+    def _resume(self, pool: ThreadPoolExecutor) -> Iterator[Event]:
+        """Claim the backup, and continue from the stored position if the files lead to it."""
+        position = self._stored_position()
+        if position is not None:  # On a full disk, nothing can be written before this.
+            self._maybe_prune(pool, position.origin)
+            yield from self._on_pruned()
+        self.storage.write(WRITER, [self._writer])
         catalog = Catalog(self.storage)
-        self._last_numbers = catalog.last_numbers
+        self._last_numbers = {origin: last + NUMBERS_SKIPPED for origin, last in catalog.last_numbers.items()}
         cuts = [cut for cut in catalog.cuts if cut.number]
         self._restorable_ms = max((cut.time_ms for cut in cuts), default=0)
-        stored = self._read_position()
+        own = [cut for cut in cuts if position is not None and cut.origin == position.origin]
+        # The last cuts may be newer than the position. The next delta then overlaps them.
+        if position is not None and own and position.number <= own[-1].number and position.keys == self._keys:
+            self._position = position
+            self._is_restorable = True
+            self._folder = own[-1].storage
+            self._base_folder = own[-1].chain()[0].storage
+
+    def _stored_position(self) -> _Position | None:
         try:
-            position = _Position(**stored["position"])
-            last = [cut for cut in cuts if cut.origin == position.origin][-1]
-            # A base without deltas may be newer than the position. A failed one may follow it.
-            if stored["public_keys"] == sorted(self.public_keys) and position.number <= last.number:
-                self._position = position
-                self._is_restorable = True
-                self._folder = last.storage
-        except (LookupError, TypeError):
-            pass
-        self._write_position()
+            return _Position(**json.loads(_read(self.storage, POSITION)))
+        except (ValueError, TypeError):
+            return None
 
-    def _read_position(self) -> dict[str, Any]:
+    def _write_position(self, position: _Position) -> None:
+        self.storage.write(POSITION, [json.dumps(vars(position)).encode()])
+
+    def _begin(self, request: BeginBackupRequest) -> BackupStream:
+        """Take a cut, unless a later process has claimed the backup, which a bucket cannot prevent."""
+        stream = self.begin(request)
         try:
-            stored = json.loads(b"".join(self.storage.read(POSITION)))
-        except (FileNotFoundError, ValueError):
-            return {}
-        except StorageError as error:
-            if error.reason != "NOT_FOUND":
-                raise
-            return {}
-        return stored if isinstance(stored, dict) else {}
-
-    def _write_position(self) -> None:
-        position = vars(self._position) if self._position is not None and self._is_restorable else None
-        stored = {"writer": self._writer, "public_keys": sorted(self.public_keys), "position": position}
-        self.storage.write(POSITION, [json.dumps(stored).encode()])
-
-    def _check_writer(self) -> None:
-        """Yield to a process that has started later, because a bucket has no lock that would refuse it."""
-        if self._read_position().get("writer", self._writer) != self._writer:
-            message = f"another process now writes the continuous backup in {self.storage.path_of('')}"
-            raise StorageError("IN_USE", message, "run only one, or give each its own prefix")
+            if _read(self.storage, WRITER) not in (b"", self._writer):
+                message = f"another process now writes the continuous backup in {self.storage.path_of('')}"
+                raise StorageError("IN_USE", message, "run only one, or give each its own prefix")
+        except BaseException:
+            stream.close()
+            raise
+        return stream
 
     def _next_number(self, header: BackupHeader) -> int:
         origin = origin_of(header)
@@ -230,8 +244,7 @@ class Follower:
     def _begin_base(self, pool: ThreadPoolExecutor) -> None:
         # A cut that fails is cheap, so it is repeated soon. A base that fails while it is read is not.
         self._next_base.due = time.monotonic() + min(self.interval_s, DELTA_RETRY_S_MAX)
-        self._check_writer()
-        stream = self.begin(BeginBackupRequest(continuous=True))
+        stream = self._begin(BeginBackupRequest(continuous=True))
         try:
             header = stream.begun.header
             stored = _labelled(header)
@@ -242,7 +255,9 @@ class Follower:
             raise
         origin = origin_of(header)
         if self._position is None or self._position.origin != origin:
-            self._position = _Position(origin, header.generation, number, list(header.cut), header.taken_ms)
+            self._position = _Position(
+                origin, header.generation, number, list(header.cut), self._keys, header.taken_ms
+            )
             self._is_restorable = False
             self._next_delta.due = time.monotonic() + self.interval_s
         self._folder = folder
@@ -255,10 +270,8 @@ class Follower:
 
     def _on_base(self, base: Future[_Stored], pool: ThreadPoolExecutor) -> Iterator[Event]:
         self._base = None
-        if self.keep_ms is not None and self._position is not None and self._pruning is None:
-            # This also follows a failure, which may be a full disk.
-            before_ms = _now_ms() - self.keep_ms
-            self._pruning = pool.submit(backup_catalog.prune, self.storage, self._position.origin, before_ms)
+        if self._position is not None:
+            self._maybe_prune(pool, self._position.origin)
         try:
             stored = base.result()
         except FAILURES:
@@ -266,6 +279,7 @@ class Follower:
             self._position = self._position if self._is_restorable else None
             raise
         self._next_base.delay_s = RETRY_S_MIN
+        self._base_folder = self._folder
         self._has_stored = True
         yield stored.event(
             "base",
@@ -279,13 +293,17 @@ class Follower:
             position.base_ms = stored.header.taken_ms
             position.base_size_bytes = stored.size_bytes
             position.deltas_size_bytes = 0
-            self._check_writer()
-            self._write_position()
+            self._write_position(position)
 
-    def _on_pruned(self, pruning: Future[list[str]]) -> Iterator[Event]:
+    def _maybe_prune(self, pool: ThreadPoolExecutor, origin: str) -> None:
+        if self.keep_ms is not None and self._pruning is None:
+            self._pruning = pool.submit(backup_catalog.prune, self.storage, origin, _now_ms() - self.keep_ms)
+
+    def _on_pruned(self) -> Iterator[Event]:
+        pruning = self._pruning
         self._pruning = None
         try:
-            for path in pruning.result():
+            for path in pruning.result() if pruning is not None else ():
                 yield Event("deleted", f"deleted {path}", {"file": path})
         except FAILURES as error:
             yield Event("warning", f"the backup is good, but old cuts were not deleted: {_reason(error)}", {})
@@ -298,8 +316,7 @@ class Follower:
             continuous=True, since=position.cut, since_generation=position.generation
         )
         try:
-            self._check_writer()
-            with self.begin(request) as stream:
+            with self._begin(request) as stream:
                 header = stream.begun.header
                 stored = _labelled(header)
                 number = self._next_number(header)
@@ -309,11 +326,9 @@ class Follower:
                 self._store(self._folder, name, stream, stored)
         except FAILURES as error:
             self._next_delta.on_failure()
-            if getattr(error, "reason", "") != "COMPACTED":
+            if getattr(error, "reason", "") != "COMPACTED" and not isinstance(error, FileNotFoundError):
                 raise
-            self._position = None
-            self._is_restorable = False
-            yield Event("warning", f"a new base is needed: {_reason(error)}", {})
+            yield self._lose_position(_reason(error))
             return
         self._next_delta = _Backoff(DELTA_RETRY_S_MAX, began + self.interval_s)
         self._has_stored = True
@@ -323,9 +338,17 @@ class Follower:
         position.cut = list(header.cut)
         position.deltas_size_bytes += stored.size_bytes
         yield stored.event("delta", f"verified {stored.path}")
-        if self._is_restorable:
+        is_report_due = time.monotonic() >= self._report_at
+        if self._is_restorable and is_report_due and not _read(self._base_folder, BASE + VERIFIED):
+            yield self._lose_position(f"the base in {self._base_folder.path_of('')} has been deleted")
+        elif self._is_restorable:
             yield from self._on_restorable(stored)
-            self._write_position()
+            self._write_position(position)
+
+    def _lose_position(self, reason: str) -> Event:
+        self._position = None
+        self._is_restorable = False
+        return Event("warning", f"a new base is needed: {reason}", {})
 
     def _on_restorable(self, stored: _Stored) -> Iterator[Event]:
         before_ms = self._restorable_ms
@@ -371,6 +394,18 @@ class Follower:
             stored.puts += len(chunk.keys)
             stored.deletes += len(chunk.deleted_keys)
             yield chunk
+
+
+def _read(storage: Storage, name: str) -> bytes:
+    """Return the content of a small entry, which is empty if the entry does not exist."""
+    try:
+        return b"".join(storage.read(name))
+    except FileNotFoundError:
+        return b""
+    except StorageError as error:
+        if error.reason != "NOT_FOUND":
+            raise
+        return b""
 
 
 def _now_ms() -> int:

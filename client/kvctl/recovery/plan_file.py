@@ -20,6 +20,7 @@ from kvctl.cli.errors import CliError, ExitCode, usage
 
 APPLICATION_ID = 0x6B767001
 """Identifies a plan and the version of its format."""
+TTL_ENDED = "its TTL has ended"
 
 
 class State(StrEnum):
@@ -33,7 +34,7 @@ class State(StrEnum):
     CONFLICT = "conflict"
     """The key has changed since the plan last saw it."""
     KEPT = "kept"
-    """The key differs from the backup, but was left out when the plan was made."""
+    """The key differs from the backup, but is left out for the reason that the plan states."""
 
 
 class Change(NamedTuple):
@@ -66,6 +67,8 @@ class Subject:
     generation: int
     source: str
     taken_ms: int
+    keyspaces: list[str]
+    """The keyspaces with the plan's prefix that existed then."""
 
 
 class PlanFile:

@@ -121,7 +121,12 @@ class BackupStream(Channels):
                 )
             request, future = in_flight.popleft()
             if future.exception():
-                response = self._call_with_retries(self._stub.ReadBackup, request)
+                try:
+                    response = self._call_with_retries(self._stub.ReadBackup, request)
+                except CliError as failure:
+                    if failure.code is ExitCode.UNAVAILABLE:
+                        failure.hint = "repeat the command, which begins again at a node that responds"
+                    raise
             else:
                 response = future.result()
             # A backup with such a chunk could not be restored, and an export would lack keys.

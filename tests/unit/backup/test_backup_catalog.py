@@ -11,7 +11,7 @@ from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
 from kvcommon.backup_catalog import BASE, Catalog, base_name, delta_name, folder_name, prune
 from kvcommon.backup_format import InvalidBackup, encode_backup
 from kvcommon.backup_merge import open_source
-from kvcommon.backup_series import mark_verified, origin_of
+from kvcommon.backup_series import BackupSeries, mark_verified, origin_of
 from kvcommon.backup_storage import Directory, Storage, StorageError
 from kvcommon.times import time_text
 
@@ -182,3 +182,26 @@ def test_retention_keeps_every_cut_of_its_period_and_other_generations(
     assert backup.restored(29) == 6
     assert len(prune(backup.storage, backup.origin, at(30))) == 2
     assert (len(backup.storage.folders()), backup.restored(30)) == (2, 7)
+
+
+def test_missing_base_is_reported_unless_deltas_lead_past_it(backup: Backup) -> None:
+    backup.base(16)
+    backup.paths[5].unlink()
+    with pytest.raises(StorageError, match=r"base\.kvb is missing"):
+        backup.restored()
+    backup.delta(20, since=4)
+    assert (backup.restored(), backup.restored(17)) == (6, 4)
+
+
+def test_single_backup_of_an_earlier_generation_does_not_compete_for_a_time(backup: Backup) -> None:
+    name = BackupSeries(backup.storage).new_name(BackupHeader(cluster_id="old", taken_ms=at(-100)), False)
+    backup.storage.write(name, [])
+    mark_verified(backup.storage, name)
+    assert backup.restored(7) == 2
+
+
+def test_clock_that_steps_back_neither_prunes_recent_cuts_nor_hides_an_exact_time(backup: Backup) -> None:
+    backup.base(-1_000)
+    backup.delta(12)
+    assert prune(backup.storage, backup.origin, at(1)) == []
+    assert backup.restored(15) == 4
