@@ -154,6 +154,7 @@ def test_arbitrary_admin_requests_stop_no_node(sent: list[tuple[str, Any]]) -> N
                 "LatencyRequest": service.diagnostics.latency,
                 "AvailabilityRequest": service.diagnostics.availability,
                 "TracesRequest": service.diagnostics.traces,
+                "HistoryRequest": service.diagnostics.past,
                 "ActivityRequest": service.activity.report,
             }
             cluster.spawn(to, request, handlers[request.DESCRIPTOR.name])
