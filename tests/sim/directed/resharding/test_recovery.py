@@ -60,7 +60,7 @@ def data_dir_of(cluster: SimulatedCluster, name: str) -> SurvivingDataDir:
 
 
 async def stop_at(cluster: SimulatedCluster, point: str) -> None:
-    """Begin a split into four shards, and stop all nodes for good when n2 reaches a crash point."""
+    """Begin a split into four shards, and stop all nodes permanently when n2 reaches a crash point."""
 
     def stop() -> None:
         for name in ("n1", "n3"):

@@ -110,7 +110,7 @@ def test_no_commit_without_the_vote_of_a_replica() -> None:
 
 
 def test_no_commit_without_a_member_that_has_no_replica() -> None:
-    """That member would go on to route by the old shards without being frozen."""
+    """That member would continue to route by the old shards without being frozen."""
     cluster_map = frozen_map()
     votes = votes_for(cluster_map)
     cluster_map.members.add(name="n5", uid="disk5")
