@@ -20,6 +20,8 @@ from kvctl.remote.split import follow
 
 CONVERGENCE_TIMEOUT_S = 15.0
 SPLIT_TIMEOUT_S = 60.0
+CHANGE_TIMEOUT_S = 15.0
+"""The timeout of a request that changes the cluster, which may have to wait for an election."""
 POLL_INTERVAL_S = 0.02
 NODE_TIMEOUT_S = 2.0
 """The timeout of a single request to a node."""
@@ -48,7 +50,7 @@ class Checks:
             CliError: The cluster has refused or cancelled the split.
         """
         deadline = time.monotonic() + SPLIT_TIMEOUT_S
-        with Admin([node.address for node in self.playground.nodes], CONVERGENCE_TIMEOUT_S) as admin:
+        with Admin([node.address for node in self.playground.nodes], CHANGE_TIMEOUT_S) as admin:
             for _ in follow(admin, shards, admin.change_members(shards=shards).epoch):
                 if time.monotonic() > deadline:
                     return
