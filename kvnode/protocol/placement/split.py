@@ -24,6 +24,12 @@ INDEX_GAP: Final = 1 << 20
 A frozen log still gains an entry for each election. The gap keeps those below the new logs, so that an index
 alone shows to which layout it belongs.
 """
+TERM_GAP: Final = 1_000
+"""The distance between the last term of the old shards and the first one of the new shards.
+
+A frozen shard still holds elections, and its first child has the same number. The gap keeps their terms
+apart, so that a shard number and a term name one leader.
+"""
 CANCEL_ADVICE: Final = "wait for it, or run kvctl split --cancel"
 
 
@@ -123,7 +129,7 @@ def first_position(
         ):
             return None
     every = [vote for own in votes.values() for vote in own]
-    return max(vote.index for vote in every) + INDEX_GAP, max(vote.term for vote in every) + 1
+    return max(vote.index for vote in every) + INDEX_GAP, max(vote.term for vote in every) + TERM_GAP
 
 
 def committed(cluster_map: ClusterMap, first_index: Index, first_term: Term) -> ClusterMap:

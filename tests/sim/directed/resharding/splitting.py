@@ -107,7 +107,9 @@ async def until_last_flush(cluster: SimulatedCluster, shards: int) -> None:
     await flushing
 
 
-async def _until_voted(cluster: SimulatedCluster, shards: int, act: Callable[[], object] = tuple) -> None:
+async def until_voted(cluster: SimulatedCluster, shards: int, act: Callable[[], object] = tuple) -> None:
+    """Request a split, and call `act` and return when n3 has voted."""
+
     def has_voted(sim: SimNode, point: str) -> bool:
         return sim.name == "n3" and is_frozen(sim) and point == f"SplitStep {ANSWERED}"
 
@@ -118,7 +120,7 @@ async def _until_voted(cluster: SimulatedCluster, shards: int, act: Callable[[],
 
 async def split_without_n3(cluster: SimulatedCluster, shards: int) -> None:
     """Cut n3 off after its vote, and wait until n1 and n2 have switched."""
-    await _until_voted(cluster, shards, lambda: [cluster.network.cut(name, "n3") for name in ("n1", "n2")])
+    await until_voted(cluster, shards, lambda: [cluster.network.cut(name, "n3") for name in ("n1", "n2")])
     await cluster.until(lambda: shard_counts(cluster).count(shards) == 2)
     cluster.cut_off("n3")
     assert is_frozen(cluster.nodes["n3"])
@@ -127,7 +129,7 @@ async def split_without_n3(cluster: SimulatedCluster, shards: int) -> None:
 @asynccontextmanager
 async def n3_switching_late(cluster: SimulatedCluster, shards: int) -> AsyncIterator[None]:
     """Split the shards. During the block, n1 and n2 have switched, and n3 is connected but has not."""
-    await _until_voted(cluster, shards)
+    await until_voted(cluster, shards)
     async with cluster.node("n3").storage.flusher.lock:
         await cluster.until(lambda: shard_counts(cluster).count(shards) == 2)
         yield

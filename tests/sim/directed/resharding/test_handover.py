@@ -24,6 +24,7 @@ from tests.sim.directed.resharding.splitting import (
     until_handover,
     until_settled,
     until_split,
+    until_voted,
     values,
 )
 from tests.sim.directed.steps import outcome
@@ -151,6 +152,22 @@ async def test_leader_that_has_not_switched_serves_no_stale_read(
     await asyncio.sleep(0.1)
     cluster.network.heal()
     assert (await read).value == b"new"
+
+
+@on_simulated_cluster()
+async def test_parent_that_holds_an_election_after_its_votes_stays_below_the_terms_of_its_children(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """Otherwise the parent and its first child would have different leaders for one shard number and term."""
+    await put_all(cluster, b"old")
+    await until_voted(cluster, 2)
+    late = [cluster.node("n2"), cluster.node("n3")]
+    async with late[0].storage.flusher.lock, late[1].storage.flusher.lock:
+        await cluster.until(lambda: any(node.replicas[0].is_leader for node in late))
+        assert shard_counts(cluster) == [2, 1, 1]
+        assert late[0].replicas[0].raft.term < cluster.node("n1").map.splits[0].first_term
+    await until_split(cluster, 2)
+    assert await values(kv) == dict.fromkeys(KEYS, b"old")
 
 
 @on_simulated_cluster()

@@ -88,7 +88,8 @@ def test_error_of_a_cancelled_split_stays_until_the_next_one_begins() -> None:
 
 
 def test_new_logs_begin_above_every_index_and_term() -> None:
-    assert split.first_position(frozen_map(), votes_for(frozen_map())) == (90 + split.INDEX_GAP, 5)
+    first = split.first_position(frozen_map(), votes_for(frozen_map()))
+    assert first == (90 + split.INDEX_GAP, 4 + split.TERM_GAP)
 
 
 @pytest.mark.parametrize(
