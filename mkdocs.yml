@@ -22,6 +22,7 @@ nav:
       - Glossary: glossary.md
   - Using it:
       - Python SDK: sdk.md
+      - Coming from redis-py or etcdctl: translation.md
       - Watches: watch.md
       - Locks, leases and expiry: locks.md
       - Recipes: recipes.md

@@ -7,7 +7,7 @@ Example:
         await kv.put("greeting", "hello")
 
     with kvclient.connect_sync("kv://127.0.0.1:7401,127.0.0.1:7402") as kv:
-        if greeting := kv.get("greeting"):
+        if (greeting := kv.get("greeting")) is not None:
             print(greeting.text)
 """
 
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from opentelemetry.metrics import MeterProvider
 from opentelemetry.trace import TracerProvider
 
-from kvclient import errors, hashing
+from kvclient import _hints, errors, hashing
 from kvclient._requests import KEY_SIZE_BYTES_MAX, VALUE_SIZE_BYTES_MAX
 from kvclient.changes import Change, ChangeCause, ChangeKind, DeliveryLatency, Resync
 from kvclient.errors import (
@@ -46,6 +46,7 @@ from kvclient.errors import (
     QueueTimeout,
     RequestIdExpired,
     SessionInvalid,
+    TransientError,
     Unauthenticated,
     Unavailable,
     Unsupported,
@@ -207,6 +208,7 @@ __all__ = [
     "Statistics",
     "StrOrBytes",
     "SupersededReason",
+    "TransientError",
     "Txn",
     "TxnOpResult",
     "TxnResult",
@@ -232,7 +234,7 @@ if not TYPE_CHECKING:  # A type checker would otherwise accept any misspelled na
 
     def __getattr__(name: str) -> object:
         if name not in _LAZY:
-            raise AttributeError(f"module 'kvclient' has no attribute {name!r}")
+            raise _hints.no_attribute("module 'kvclient'", name, _hints.MODULE, __all__)
         found = globals()[name] = getattr(import_module(f"kvclient.{_LAZY[name]}"), name)
         return found
 
@@ -241,6 +243,7 @@ def __dir__() -> list[str]:
     return sorted({*globals(), *_LAZY})
 
 
+@_hints.explains_arguments
 def connect(
     uri: str | None = None,
     *,
@@ -281,6 +284,7 @@ def connect(
     return AsyncClient(parse_uri(uri, credentials, fail_fast), tracer_provider, meter_provider=meter_provider)
 
 
+@_hints.explains_arguments
 def connect_sync(
     uri: str | None = None,
     *,

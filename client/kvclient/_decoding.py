@@ -12,6 +12,7 @@ from types import new_class
 from typing import Any, TypeVar
 
 from kvapi.v1 import kv_pb2
+from kvclient._requests import as_bytes, invalid
 from kvclient.changes import Change, ChangeCause, ChangeKind, DeliveryLatency
 from kvclient.errors import InternalError
 from kvclient.types import (
@@ -25,6 +26,7 @@ from kvclient.types import (
     RangePage,
     ReplicaRole,
     Served,
+    StrOrBytes,
     SupersededReason,
     TxnResult,
     Value,
@@ -58,7 +60,7 @@ def _fast_constructor(frozen: type[T]) -> Callable[..., T]:
         "    self.__class__ = Frozen",
         "    return self",
     ]
-    bases = getattr(frozen, "__orig_bases__", ())  # The two classes need the same base, even `Generic`.
+    bases = vars(frozen).get("__orig_bases__", frozen.__bases__)  # The two classes need the same bases.
     mutable = new_class("Mutable", bases, exec_body=lambda body: body.update(__slots__=names))
     namespace: dict[str, Any] = {"Mutable": mutable, "Frozen": frozen}
     exec("\n".join(source), namespace)  # `dataclasses` generates its methods in the same way.
@@ -74,6 +76,61 @@ _delete_result = _fast_constructor(DeleteResult)
 _increment_result = _fast_constructor(IncrementResult)
 _change = _fast_constructor(Change)
 _latency = _fast_constructor(DeliveryLatency)
+
+
+class Default(Value):
+    """The `default` of a get whose key does not exist. It is false, like the None that it replaces."""
+
+    __slots__ = ()
+
+    def __bool__(self) -> bool:
+        return False
+
+
+class DefaultItem(KeyValue):
+    """The `default` of a key that a mirror does not have."""
+
+    __slots__ = ()
+
+    def __bool__(self) -> bool:
+        return False
+
+
+_NOT_SERVED = Served(node="", role=_NO_ROLE, consistency=None, shard=0, revision=0, hlc=0, staleness=None)
+_NOT_STORED: dict[str, Any] = {
+    "revision": 0,
+    "create_revision": 0,
+    "version": 0,
+    "hlc": 0,
+    "tentative": False,
+}
+
+
+def unstored_value(kind: type[Value], key: bytes, value: bytes) -> Value:
+    """Return a value that no replica has served. Its metadata is blank."""
+    return kind(key=key, value=value, served=_NOT_SERVED, **_NOT_STORED)
+
+
+def default_value(key: StrOrBytes, default: StrOrBytes | None) -> Value | None:
+    """Return the result of a get for a missing key. Call this for every get, so that misuse always fails."""
+    return None if default is None else unstored_value(Default, as_bytes("key", key), _default_bytes(default))
+
+
+def default_item(key: StrOrBytes, default: StrOrBytes | None) -> KeyValue | None:
+    """Return the same as `default_value`, for a mirror."""
+    if default is None:
+        return None
+    return DefaultItem(key=as_bytes("key", key), value=_default_bytes(default), **_NOT_STORED)
+
+
+def _default_bytes(default: StrOrBytes) -> bytes:
+    if not isinstance(default, str | bytes):
+        raise invalid(
+            "default",
+            f"expected bytes or str like a stored value, got {type(default).__name__}; for a number or a "
+            'document, write get(key, default="0").json()',
+        )
+    return as_bytes("default", default)
 
 
 def served_from(pb: kv_pb2.Served) -> Served:

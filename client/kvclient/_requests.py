@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, TypeGuard
 from kvapi.v1 import cluster_pb2, kv_pb2
 from kvclient._lanes import NO_GROUP, OPEN_TRANSACTION, kind_of
 from kvclient.errors import InvalidArgument, KvError
-from kvclient.types import Consistency, ConsistencyLike, Duration, StrOrBytes
+from kvclient.types import Consistency, ConsistencyLike, Duration, KeyValue, StrOrBytes, Value, is_typed
 from kvcommon.hashing import anchor_key
 
 _STRONG = Consistency.STRONG  # Looking up an enum member costs as much as reading a clock.
@@ -404,7 +404,7 @@ def key_bytes(key: StrOrBytes) -> bytes:
 
 def value_bytes(value: StrOrBytes) -> bytes:
     """Validate a value and return it as bytes."""
-    raw = as_bytes("value", value)
+    raw = as_bytes("value", value, "; store a number, a document or a model with json=")
     if len(raw) > VALUE_SIZE_BYTES_MAX:
         raise invalid("value", f"has {len(raw)} bytes; values have at most {VALUE_SIZE_BYTES_MAX}")
     return raw
@@ -419,9 +419,34 @@ def content(value: StrOrBytes, document: Any) -> StrOrBytes:
     if value is not MISSING:
         raise invalid("value", "cannot be given together with json=")
     try:
-        return json.dumps(document, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+        return _JSON_ENCODER.encode(document)
     except (TypeError, ValueError, RecursionError) as error:
         raise invalid("json", f"cannot be encoded as JSON: {error}") from None
+
+
+def _typed_document(value: object) -> Any:
+    if not is_typed(value) or isinstance(value, Value | KeyValue):
+        raise TypeError(f"{type(value).__name__} is neither JSON data, a pydantic model nor a dataclass")
+    from kvclient import _models
+
+    return _models.document_of(value, type(value))
+
+
+_JSON_ENCODER = json.JSONEncoder(
+    ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_typed_document
+)
+
+
+def updated_document(key: bytes, value: object, model: object, stored: Value | None) -> Any:
+    """Return a typed value as a document that keeps the fields of `stored` which `model` does not know."""
+    from kvclient import _models
+
+    try:
+        if stored is None:
+            return _models.document_of(value, model)
+        return _models.updated_document(value, model, stored.value)
+    except ValueError as error:
+        raise InvalidArgument(f"the new value cannot be stored: {error}", key=key) from None
 
 
 def staleness_ms(consistency: Consistency, max_staleness: Duration | None) -> int:
@@ -543,7 +568,7 @@ def is_whole(value: object) -> bool:
     return isinstance(value, int) and not isinstance(value, bool)
 
 
-def as_bytes(field: str, data: StrOrBytes) -> bytes:
+def as_bytes(field: str, data: StrOrBytes, advice: str = "") -> bytes:
     """Validate the type of the argument `field` and return it as bytes."""
     if isinstance(data, bytes):
         return data
@@ -554,7 +579,11 @@ def as_bytes(field: str, data: StrOrBytes) -> bytes:
             raise invalid(field, "contains a lone surrogate, which UTF-8 cannot encode; pass bytes") from None
     if isinstance(data, (bytearray, memoryview)):
         return bytes(data)
-    raise invalid(field, f"expected bytes or str, got {type(data).__name__}")
+    if isinstance(data, Value | KeyValue):
+        advice = "; use its .key or .value"
+    elif field == "key" and isinstance(data, list | tuple | set | dict):
+        advice = "; get_many, put_many and delete_many take several keys"
+    raise invalid(field, f"expected bytes or str, got {type(data).__name__}{advice}")
 
 
 def _set_write_options(

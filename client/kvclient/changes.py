@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from kvclient._requests import key_bytes
-from kvclient.types import KeyValue, StrOrBytes, SupersededReason
+from kvclient.errors import InvalidJson
+from kvclient.types import KeyValue, StrOrBytes, SupersededReason, _Result
 from kvcommon.hashing import shard_of
+
+_Model = TypeVar("_Model")
 
 
 class ChangeKind(StrEnum):
@@ -56,9 +59,11 @@ class DeliveryLatency:
         return self.commit + self.node + self.consumer
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Change:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class Change(_Result):
     """One write of one key, as a watch reports it."""
+
+    _advice = "use its .kind, .key, .value, .text or .json()"
 
     kind: ChangeKind
     """The kind of the write."""
@@ -105,16 +110,30 @@ class Change:
         """The new value decoded as UTF-8. Raises `UnicodeDecodeError` for other bytes."""
         return self.kv.text
 
-    def json(self) -> Any:
+    @overload
+    def json(self) -> Any: ...
+
+    @overload
+    def json(self, model: type[_Model]) -> _Model: ...
+
+    @overload
+    def json(self, model: object) -> Any: ...
+
+    def json(self, model: object = None) -> Any:
         """Decode the new value as JSON.
+
+        Args:
+            model: The type of the result, as for `Value.json`.
 
         Returns:
             The decoded document.
 
         Raises:
-            InvalidJson: The value is not valid JSON.
+            InvalidJson: The change is a delete, or the value is not valid JSON or does not fit the model.
         """
-        return self.kv.json()
+        if self.kind is ChangeKind.DELETE:
+            raise InvalidJson('a delete has no value; test `change.kind == "delete"` first', key=self.key)
+        return self.kv.json(model)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

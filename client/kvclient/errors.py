@@ -1,7 +1,8 @@
 """The exceptions of the SDK.
 
 All of them derive from `KvError`, whose `definite` attribute is True if the operation did not take effect and
-never will. A write that may have taken effect raises `OutcomeUnknown`.
+never will. A write that may have taken effect raises `OutcomeUnknown`. `TransientError` is the base class
+of the errors which mean that the cluster cannot serve a request now.
 
 Some also derive from a built-in exception: `DeadlineExceeded` from `TimeoutError`, `Unavailable` from
 `ConnectionError`, and `InvalidArgument` and `InvalidJson` from `ValueError`. `OutcomeUnknown` deliberately
@@ -32,6 +33,7 @@ from kvcommon.errors import (
     QueueTimeout,
     RequestIdExpired,
     SessionInvalid,
+    TransientError,
     Unauthenticated,
     Unavailable,
     Unsupported,
@@ -63,6 +65,7 @@ __all__ = [
     "QueueTimeout",
     "RequestIdExpired",
     "SessionInvalid",
+    "TransientError",
     "Unauthenticated",
     "Unavailable",
     "Unsupported",

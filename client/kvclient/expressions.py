@@ -158,7 +158,7 @@ class Put:
     Args:
         key: 1 to 4,096 bytes. A str is encoded as UTF-8.
         value: Up to 1.5 MiB. Give either this or `json`.
-        json: A document to store as JSON instead of `value`.
+        json: A document, a pydantic model or a dataclass to store as JSON instead of `value`.
         ttl: Seconds after which the key is deleted.
         lease: A lease or its id. The key is deleted when the lease ends.
         keep_ttl: If True, a key that has a TTL or a lease keeps it. The default is False, even if the

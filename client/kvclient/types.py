@@ -1,17 +1,23 @@
 """The argument types, consistency levels and results of the SDK.
 
 Results are immutable, and their fields are accessed by name. Durations are in seconds.
+
+Invariant: a comparison of a result with plain data gives the answer that its author expects, or raises.
 """
 
 from __future__ import annotations
 
 import enum
 import json
-from collections.abc import Mapping
-from dataclasses import dataclass
+import operator
+import warnings
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, fields, is_dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias
+from numbers import Number
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, TypeAlias, overload
 
+from kvclient import _hints
 from kvclient.errors import InvalidJson, OutcomeUnknown
 from kvcommon.histogram import Histogram, merged
 
@@ -23,6 +29,10 @@ else:
     from typing import TypeVar
 
     _Sum = TypeVar("_Sum", covariant=True)
+
+_Model = TypeVar("_Model")
+_DATA = (bytes, bytearray, memoryview, str, Number, Mapping, list, tuple, set, frozenset, enum.Enum)
+_FALSE_DOCUMENTS = (b"false", b"null")
 
 
 class _ProtocolEnum(enum.IntEnum):
@@ -120,8 +130,107 @@ class Served:
     """An upper bound on the replica's lag behind the leader in seconds, or None if no bound is known."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class KeyValue:
+@_hints.explains_mistakes({})
+class _Result:
+    """The base of the results that programs tend to compare with plain data."""
+
+    __slots__ = ()
+    _advice: ClassVar[str] = "test its truth value, or compare one of its fields"
+
+    def _equals_data(self, other: object) -> bool:
+        raise TypeError(
+            f"{type(self).__name__} cannot be compared with {type(other).__name__}; {self._advice}"
+        )
+
+    def __eq__(self, other: object) -> bool:
+        if type(other) is type(self):
+            compared = [found.name for found in fields(self) if found.compare]  # type: ignore[arg-type]
+            return all(getattr(self, name) == getattr(other, name) for name in compared)
+        if isinstance(other, _DATA) or is_typed(other):
+            return self._equals_data(other)
+        return NotImplemented
+
+    def __hash__(self) -> int:
+        # A set or a dict compares only objects with equal hashes, so a lookup would fail silently.
+        raise TypeError(f"{type(self).__name__} cannot be looked up in a set or a dict; {self._advice}")
+
+
+def is_typed(value: object) -> bool:
+    """Return True for an instance of a pydantic model or a dataclass."""
+    return hasattr(type(value), "__pydantic_core_schema__") or is_dataclass(type(value))
+
+
+@_hints.explains_mistakes(_hints.VALUE)
+class _Content(_Result):
+    """The base of the results that contain a key's value. They equal that value as bytes or as str."""
+
+    __slots__ = ()
+    _advice = "use .value for bytes, .text for a str, or .json() for a number or a document"
+    key: bytes
+    value: bytes
+
+    @property
+    def text(self) -> str:
+        """The value decoded as UTF-8. Raises `UnicodeDecodeError` for other bytes."""
+        return self.value.decode()
+
+    @overload
+    def json(self) -> Any: ...
+
+    @overload
+    def json(self, model: type[_Model]) -> _Model: ...
+
+    @overload
+    def json(self, model: object) -> Any: ...
+
+    def json(self, model: object = None) -> Any:
+        """Decode the value as JSON. Each call returns a new object.
+
+        Args:
+            model: A pydantic model, a dataclass, or any other type that pydantic validates, such as
+                `list[User]`. This needs pydantic. Without a model, the result consists of dicts and lists.
+
+        Returns:
+            The decoded document.
+
+        Raises:
+            InvalidJson: The value is not valid JSON, or does not fit the model. The error names the key and
+                the field.
+        """
+        if model is not None:
+            from kvclient import _models
+
+            return _models.decode(self.key, self.value, model)
+        try:
+            return json.loads(self.value)
+        except ValueError as error:  # This includes UnicodeDecodeError.
+            raise InvalidJson(f"the value is not valid JSON: {error}", key=self.key or None) from None
+
+    def _equals_data(self, other: object) -> bool:
+        if isinstance(other, str):
+            return self.value == other.encode(errors="surrogatepass")
+        if isinstance(other, bytes | bytearray | memoryview):
+            return self.value == other
+        return super()._equals_data(other)
+
+    def __bool__(self) -> bool:
+        if self.value in _FALSE_DOCUMENTS:
+            warnings.warn(
+                f"The result for the key {self.key!r} is true because the key exists, although its value is "
+                f"{self.text}. Test `.json()` for the value, or `is not None` for the key's existence.",
+                RuntimeWarning,
+                stacklevel=2,
+            )
+        return True
+
+    if not TYPE_CHECKING:
+        _refuse = _hints.refusal(f"{{}} is a value with its metadata; {_advice}")
+        __int__ = __float__ = __bytes__ = __getitem__ = __contains__ = _refuse
+        __add__ = __radd__ = __sub__ = __lt__ = __le__ = __gt__ = __ge__ = _refuse
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class KeyValue(_Content):
     """A key with its value and metadata, as ranges, watches and mirrors return it."""
 
     key: bytes
@@ -138,31 +247,18 @@ class KeyValue:
     """The hybrid logical clock timestamp of the last write."""
     tentative: bool
     """True if the value comes from an eventual write that is not in the log yet and may be superseded."""
-    ttl_remaining: float | None = None
+    ttl_remaining: float | None = field(default=None, compare=False)
     """The seconds until the key or its lease expires. None if it does not expire, and in watch events."""
     lease: int = 0
     """The id of the key's lease, or 0."""
 
-    @property
-    def text(self) -> str:
-        """The value decoded as UTF-8. Raises `UnicodeDecodeError` for other bytes."""
-        return self.value.decode()
 
-    def json(self) -> Any:
-        """Decode the value as JSON.
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class Value(_Content):
+    """The result of `get`: a key with its value and metadata, and the replica that served it.
 
-        Returns:
-            The decoded document.
-
-        Raises:
-            InvalidJson: The value is not valid JSON.
-        """
-        return _decode_json(self.key, self.value)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Value:
-    """The result of `get`: a key with its value and metadata, and the replica that served it."""
+    It is true if the key exists, and it equals its value as bytes or as str.
+    """
 
     key: bytes
     """The key."""
@@ -178,32 +274,16 @@ class Value:
     """The hybrid logical clock timestamp of the last write."""
     tentative: bool
     """True if the value comes from an eventual write that is not in the log yet and may be superseded."""
-    ttl_remaining: float | None = None
+    ttl_remaining: float | None = field(default=None, compare=False)
     """The seconds until the key or its lease expires, or None if it does not expire."""
     lease: int = 0
     """The id of the key's lease, or 0."""
-    served: Served
+    served: Served = field(compare=False)
     """The replica that served the read."""
 
-    @property
-    def text(self) -> str:
-        """The value decoded as UTF-8. Raises `UnicodeDecodeError` for other bytes."""
-        return self.value.decode()
 
-    def json(self) -> Any:
-        """Decode the value as JSON.
-
-        Returns:
-            The decoded document.
-
-        Raises:
-            InvalidJson: The value is not valid JSON.
-        """
-        return _decode_json(self.key, self.value)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class GetResult:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class GetResult(_Result):
     """The result of `get_result`. It is true if the key exists."""
 
     value: Value | None
@@ -233,8 +313,8 @@ class RangePage:
         return bool(self.items or self.next_page_token)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PutResult:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class PutResult(_Result):
     """The result of a put."""
 
     revision: int
@@ -249,8 +329,8 @@ class PutResult:
     """The generated key of a put with `sequential=True`."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DeleteResult:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class DeleteResult(_Result):
     """The result of a delete.
 
     The truth value of a strong delete's result is `found`, and raises `OutcomeUnknown` if that is None. The
@@ -326,9 +406,9 @@ def _unknown_result(message: str, advice: str) -> OutcomeUnknown:
     return error
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class IncrementResult(Generic[_Sum]):
-    """The result of an increment. It is true if the increment was applied.
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class IncrementResult(_Result, Generic[_Sum]):
+    """The result of an increment. It is true if the increment was applied, and it compares like its `value`.
 
     The optional type argument is the type of `value`. A strong increment returns an `IncrementResult[int]`.
     """
@@ -350,6 +430,36 @@ class IncrementResult(Generic[_Sum]):
 
     def __bool__(self) -> bool:
         return not self.out_of_bounds
+
+    def __int__(self) -> int:
+        if self.value is None:
+            raise TypeError("an eventual increment does not know the sum; use a strong one, or get the key")
+        return self.value
+
+    def _compare(self, relation: Callable[[Any, Any], bool], other: object) -> bool:
+        if isinstance(other, bool) or not isinstance(other, Number):
+            return _Result._equals_data(self, other)
+        return relation(int(self), other)
+
+    def _equals_data(self, other: object) -> bool:
+        return self._compare(operator.eq, other)
+
+    def __lt__(self, other: float) -> bool:
+        return self._compare(operator.lt, other)
+
+    def __le__(self, other: float) -> bool:
+        return self._compare(operator.le, other)
+
+    def __gt__(self, other: float) -> bool:
+        return self._compare(operator.gt, other)
+
+    def __ge__(self, other: float) -> bool:
+        return self._compare(operator.ge, other)
+
+    if not TYPE_CHECKING:
+        _refuse = _hints.refusal("{} is not a number; use its .value")
+        __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = _refuse
+        __mod__ = __truediv__ = __floordiv__ = _refuse
 
 
 TxnOpResult = PutResult | DeleteResult | IncrementResult | Value | None | RangePage | bool
@@ -377,6 +487,14 @@ if TYPE_CHECKING:
         items: tuple[KeyValue, ...]
         next_page_token: bytes
 
+        @overload
+        def json(self) -> _Unchecked: ...
+        @overload
+        def json(self, model: type[_Model]) -> _Model: ...
+        @overload
+        def json(self, model: object) -> _Unchecked: ...
+        def json(self, model: object = None) -> Any: ...
+
         def __getattr__(self, name: str) -> _Unchecked: ...
 
 else:
@@ -389,8 +507,8 @@ A type checker cannot know that operation, so it accepts the fields of every res
 """
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TxnResult:
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class TxnResult(_Result):
     """The result of a committed transaction. It is true if all comparisons held."""
 
     succeeded: bool
@@ -495,10 +613,3 @@ class Statistics:
     """The time at which the statistics were read, in Unix seconds."""
     operations: tuple[OperationStatistics, ...]
     """One entry for each combination of operation and consistency level that was used, sorted by name."""
-
-
-def _decode_json(key: bytes, value: bytes) -> Any:
-    try:
-        return json.loads(value)
-    except ValueError as error:  # This includes UnicodeDecodeError.
-        raise InvalidJson(f"the value is not valid JSON: {error}", key=key or None) from None

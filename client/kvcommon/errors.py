@@ -102,11 +102,19 @@ class InternalError(KvError):
     advice = "See the node's log for details."
 
 
-class Unavailable(KvError, ConnectionError):
-    """No node could accept the request, or the connection broke. This is also a `ConnectionError`."""
+class TransientError(KvError):
+    """The cluster cannot serve the request now, but may later. This is the base class of all such errors.
+
+    Repeat a write only if `definite` is True. Otherwise the error is an `OutcomeUnknown`.
+    """
 
     default_code = grpc.StatusCode.UNAVAILABLE
     default_reason = "UNAVAILABLE"
+
+
+class Unavailable(TransientError, ConnectionError):
+    """No node could accept the request, or the connection broke. This is also a `ConnectionError`."""
+
     advice = "Check that the nodes are running and reachable; the client reconnects by itself."
 
 
@@ -120,7 +128,7 @@ class NoLeader(Unavailable):
     )
 
 
-class NotLeader(KvError):
+class NotLeader(TransientError):
     """The node is not the shard's leader and could not forward the request."""
 
     default_code = grpc.StatusCode.FAILED_PRECONDITION
@@ -134,7 +142,7 @@ class NotLeader(KvError):
         return self.metadata.get("leader") or None
 
 
-class WrongShard(KvError):
+class WrongShard(TransientError):
     """The node does not host the key's shard, because the client's cluster map was outdated."""
 
     default_code = grpc.StatusCode.FAILED_PRECONDITION
@@ -143,7 +151,7 @@ class WrongShard(KvError):
     advice = "Try again."
 
 
-class OutcomeUnknown(KvError):
+class OutcomeUnknown(TransientError):
     """A write was sent but got no response. It may have taken effect, may still do so, or may never.
 
     The client has already retried a strong write until its timeout. Read the key to learn its state. Sending
@@ -197,7 +205,7 @@ class NotANumber(KvError):
     advice = "Write an integer in decimal digits to the key first."
 
 
-class RequestIdExpired(KvError):
+class RequestIdExpired(TransientError):
     """The write's request id is outside the servers' deduplication window. The write was not executed.
 
     The client retries with a new id by itself, and raises this error only after several failures.
@@ -228,7 +236,7 @@ class SessionInvalid(KvError):
     advice = "Start a new session with `client.session()`."
 
 
-class Overloaded(KvError):
+class Overloaded(TransientError):
     """A queue of the node or of this client is full. Nothing was stored."""
 
     default_code = grpc.StatusCode.RESOURCE_EXHAUSTED
@@ -237,7 +245,7 @@ class Overloaded(KvError):
     advice = "Slow down, then try again."
 
 
-class NoSpace(KvError):
+class NoSpace(TransientError):
     """The store is full and rejects writes that add data.
 
     Reads still work, and so do deletes unless the disk is exhausted.
@@ -263,14 +271,19 @@ class InvalidArgument(KvError, ValueError):
 
 
 class InvalidJson(KvError, ValueError):
-    """A stored value is not valid JSON. This is also a `ValueError`."""
+    """A stored value is not valid JSON, or does not fit the given model. This is also a `ValueError`."""
 
     default_code = grpc.StatusCode.FAILED_PRECONDITION
     default_reason = "NOT_JSON"
     default_definite = True
 
+    @property
+    def field(self) -> str:
+        """The path of the first field that does not fit the model, such as "items.0.price", or ""."""
+        return self.metadata.get("field", "")
 
-class DeadlineExceeded(KvError, TimeoutError):
+
+class DeadlineExceeded(TransientError, TimeoutError):
     """The timeout expired, and nothing was changed. This is also a `TimeoutError`.
 
     A write that timed out but may have taken effect raises `OutcomeUnknown` instead.
@@ -302,11 +315,15 @@ class LockLost(LeaseExpired):
     advice = "The work under the lock may be incomplete; see docs/locks.md."
 
 
-class LockTimeout(DeadlineExceeded):
-    """The `wait_timeout` of a lock, a semaphore, an election or a barrier has expired."""
+class LockTimeout(KvError, TimeoutError):
+    """The `wait_timeout` of a lock, a semaphore, an election or a barrier has expired.
 
+    This is also a `TimeoutError`. It is no `TransientError`, because it is normal that a lock is busy.
+    """
+
+    default_code = grpc.StatusCode.DEADLINE_EXCEEDED
     default_reason = "LOCK_TIMEOUT"
-    advice = ""
+    default_definite = True
 
 
 class Compacted(KvError):

@@ -6,6 +6,7 @@ import asyncio
 import enum
 import hashlib
 import math
+import pickle
 import sys
 import uuid
 from collections.abc import Callable, Iterator
@@ -481,11 +482,21 @@ def test_empty_location_follows_the_environment(kv: kvclient.Client, monkeypatch
         KvnodeCache("", {}).get("k")
 
 
-@pytest.mark.parametrize("value", [b"", b"text", b"\x80", b"\x80\x04cno_such_module\nName\n."])
-def test_undecodable_value_is_reported_with_its_key(cache: Any, kv: kvclient.Client, value: bytes) -> None:
+@pytest.mark.parametrize(
+    ("value", "kind"),
+    [
+        (b"", pickle.UnpicklingError),
+        (b"text", pickle.UnpicklingError),
+        (b"\x80", pickle.UnpicklingError),
+        (b"\x80\x04cno_such_module\nName\n.", ModuleNotFoundError),
+    ],
+)
+def test_undecodable_value_raises_the_original_error_with_its_key(
+    cache: Any, kv: kvclient.Client, value: bytes, kind: type[Exception]
+) -> None:
     kv.put("django//:1:k", value)
     for read in (cache.get, cache.incr, lambda key: cache.get_many([key])):
-        with pytest.raises(kvclient.KvError, match=r"django//:1:k.*delete the key") as raised:
+        with pytest.raises(kind, match=r"django//:1:k.*delete the key") as raised:
             read("k")
         assert not isinstance(raised.value, ValueError)  # Callers of `incr` take it for a missing key.
 

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import assert_type
+
+from pydantic import BaseModel
 
 import kvclient
 from kvclient import Change, Consistency, Get, IncrementResult, KeyValue, Resync, StrOrBytes, Value
@@ -79,3 +82,34 @@ def keys_of_a_mirror_are_bytes(mirror: kvclient.Mirror) -> dict[bytes, KeyValue]
     assert_type(sorted(mirror.keys()), list[bytes])
     assert_type(mirror.get("a"), KeyValue | None)
     return dict(mirror)
+
+
+@dataclass
+class Point:
+    x: int
+
+
+class User(BaseModel):
+    tags: list[str] = []
+
+
+async def typed_values_have_their_model(kv: kvclient.AsyncClient, mirror: kvclient.Mirror) -> None:
+    assert_type((await kv.get("u", default="{}")).json(User), User)
+    assert_type([item.json(Point) async for item in kv.range(prefix="p/")], list[Point])
+    assert_type(mirror["u"].json(list[User]), list[User])
+    assert_type(mirror.get("u", "{}").json(User), User)
+    async for change in kv.watch("u", resync=False):
+        assert_type(change.json(User), User)
+    async with kv.transaction() as t:
+        assert_type((await t.get("p", default="{}")).json(Point), Point)
+    assert_type(await kv.update("u", User, lambda user: user.tags.append("admin")), User)
+    assert_type(await kv.update("p", Point, lambda point: Point(point.x + 1), default=Point(0)), Point)
+    assert_type(await kv.update("n", float, lambda number: number / 2), float)
+
+
+def model_of_a_transaction(result: kvclient.TxnResult) -> User:
+    return result.results[0].json(User)
+
+
+def results_compare_with_plain_data(kv: kvclient.Client) -> bool:
+    return kv.get("a") == b"on" or kv.get("a") == "on" or kv.increment("n") == 1 or kv.increment("n") > 5

@@ -29,6 +29,7 @@ CLIENT_MAY_IMPORT = {
         "xxhash",
         "typing_extensions",  # Only under TYPE_CHECKING. Type checkers include it.
         "cryptography",
+        "pydantic",  # Only for typed values.
     ),
     "kvctl": (
         "kvctl",

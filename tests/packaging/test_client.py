@@ -103,12 +103,13 @@ def test_client_environment_lacks_the_server_and_its_dependencies(python: Path) 
 
 @pytest.mark.smoke
 def test_client_modules_without_extras_can_all_be_imported(python: Path) -> None:
-    """The exceptions are the adapters, the exporter for OpenTelemetry's SDK, and two modules for nodes."""
+    """The exceptions are the adapters, typed values, the exporter of spans, and two modules for nodes."""
     failed = json.loads(_run(python, ALL_MODULES))
     assert {name: failed[name] for name in failed if not re.match(r"kvclient\.contrib\.[a-z]", name)} == {
         "kvcommon.otlp_json": "opentelemetry.sdk",
         "kvcommon.otel_sdk": "opentelemetry.sdk",
         "kvcommon.certificates": "cryptography",
+        "kvclient._models": "pydantic",
     }
 
 

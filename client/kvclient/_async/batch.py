@@ -9,6 +9,7 @@ from typing import Any, TypeAlias
 
 from kvapi.v1 import kv_pb2
 from kvclient import _decoding as decoding
+from kvclient import _hints
 from kvclient import _requests as requests
 from kvclient._async.put_leases import set_lease_ids
 from kvclient._lease_requests import LeaseHandle, expiring
@@ -29,6 +30,7 @@ Result: TypeAlias = PositionalResult | KvError
 """The outcome of one operation of a batch. A get of a missing key yields None."""
 
 
+@_hints.explains_mistakes(_hints.BATCH)
 class AsyncBatch:
     """A builder for independent operations that are sent together. Create it with `kv.batch()`.
 
@@ -74,7 +76,7 @@ class AsyncBatch:
         Args:
             key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             value: Up to 1.5 MiB. Give either this or `json`.
-            json: A document to store as JSON instead of `value`.
+            json: A document, a pydantic model or a dataclass to store as JSON instead of `value`.
             ttl: Seconds after which the key is deleted.
             lease: A lease or its id. The key is deleted when the lease ends.
             keep_ttl: If True, a key that has a TTL or a lease keeps it.

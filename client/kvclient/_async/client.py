@@ -10,6 +10,7 @@ from typing import Literal
 from opentelemetry.metrics import MeterProvider
 from opentelemetry.trace import TracerProvider
 
+from kvclient import _hints
 from kvclient._async.barrier import Party
 from kvclient._async.context import ClientContext
 from kvclient._async.election import AsyncElection
@@ -31,6 +32,7 @@ from kvclient.uri import ClusterUri
 TTL_S_DEFAULT = 15.0
 
 
+@_hints.explains_client_mistakes
 class AsyncClient(AsyncKeyspace):
     """A client of a kvnode cluster. Create one with `kvclient.connect` and share it within the process.
 

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import Literal, Self, overload
 
 from kvapi.v1 import kv_pb2
+from kvclient import _hints
 from kvclient._async.mirror import AsyncMirror
 from kvclient._async.operations import AsyncOperations
 from kvclient._async.watch import AsyncWatch
@@ -17,6 +18,7 @@ from kvclient.types import ConsistencyLike, Duration, StrOrBytes
 KindLike = ChangeKind | Literal["put", "delete", "superseded"]
 
 
+@_hints.explains_mistakes(_hints.CLIENT)
 class AsyncKeyspace(AsyncOperations):
     """Reads, writes and watches keys. docs/watch.md states the guarantees of watches."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from typing import Self
 
+from kvclient import _hints
 from kvclient._async.context import ClientContext
 from kvclient._async.keepalive import POLL_S, LeaseState, ShardLease
 from kvclient._backend import async_ as _backend
@@ -56,6 +57,7 @@ class AsyncLossEvent:
         return self.is_set()
 
 
+@_hints.explains_mistakes(_hints.LEASE)
 class AsyncLease(LeaseHandle):
     """A lease, whose keys are deleted when it ends. Create it with `kv.lease`.
 

@@ -17,6 +17,7 @@ from dataclasses import replace
 from types import TracebackType
 from typing import Self
 
+from kvclient import _hints
 from kvclient._async.context import ClientContext
 from kvclient._async.lease import AsyncLossEvent
 from kvclient._async.lock_key import LockKey, Withdrawal, read_queue, this_process, wait_in_queue
@@ -60,6 +61,7 @@ class _Use:
         return self.is_block or not is_lost or self.caller != other.caller
 
 
+@_hints.explains_mistakes(_hints.LOCK)
 class AsyncLock:
     """A distributed lock or one slot of a semaphore. Create it with `kv.lock` or `kv.semaphore`.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from kvclient import _hints
 from kvclient._async.put_leases import set_lease_ids
 from kvclient._decoding import txn_result_from
 from kvclient._lease_requests import LeaseHandle
@@ -15,6 +16,7 @@ from kvclient.expressions import Compare, Operation, Put
 from kvclient.types import Duration, TxnResult
 
 
+@_hints.explains_mistakes(_hints.TXN)
 class AsyncTxn:
     """A builder for an atomic if-then-else transaction. Create it with `kv.txn()`.
 

@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Generic, cast
 
 from kvapi.v1 import kv_pb2
+from kvclient import _hints
 from kvclient._async.context import ClientContext
 from kvclient._async.subscription import Subscription
 from kvclient._decoding import change_from
@@ -35,6 +36,7 @@ RESET = kv_pb2.WATCH_STATE_RESET
 SYNCED = kv_pb2.WATCH_STATE_SYNCED
 
 
+@_hints.explains_mistakes(_hints.WATCH)
 class AsyncWatch(Subscription, Generic[Event]):
     """An iterator over the changes of some keys. Create it with `kv.watch`.
 

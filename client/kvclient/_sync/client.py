@@ -11,6 +11,7 @@ from typing import Literal
 from opentelemetry.metrics import MeterProvider
 from opentelemetry.trace import TracerProvider
 
+from kvclient import _hints
 from kvclient._lease_requests import LEASE_TTL_S, leases_call, revoke_call
 from kvclient._lock_options import checked_count, lock_options, queue_prefix
 from kvclient._metrics import DurationMetric
@@ -32,6 +33,7 @@ from kvclient.uri import ClusterUri
 TTL_S_DEFAULT = 15.0
 
 
+@_hints.explains_client_mistakes
 class Client(Keyspace):
     """A client of a kvnode cluster. Create one with `kvclient.connect_sync` and share it within the process.
 

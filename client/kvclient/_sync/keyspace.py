@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from typing import Literal, Self, overload
 
 from kvapi.v1 import kv_pb2
+from kvclient import _hints
 from kvclient._requests import invalid, quoted, read_consistency, token_bytes, watch_request
 from kvclient._sync.mirror import Mirror
 from kvclient._sync.operations import Operations
@@ -18,6 +19,7 @@ from kvclient.types import ConsistencyLike, Duration, StrOrBytes
 KindLike = ChangeKind | Literal["put", "delete", "superseded"]
 
 
+@_hints.explains_mistakes(_hints.CLIENT)
 class Keyspace(Operations):
     """Reads, writes and watches keys. docs/watch.md states the guarantees of watches."""
 

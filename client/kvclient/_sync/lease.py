@@ -6,6 +6,7 @@ from __future__ import annotations
 import time
 from typing import Self
 
+from kvclient import _hints
 from kvclient._backend import sync as _backend
 from kvclient._lease_requests import LeaseHandle, grant_call
 from kvclient._namespace import ROOT, Namespace
@@ -57,6 +58,7 @@ class LossEvent:
         return self.is_set()
 
 
+@_hints.explains_mistakes(_hints.LEASE)
 class Lease(LeaseHandle):
     """A lease, whose keys are deleted when it ends. Create it with `kv.lease`.
 

@@ -18,6 +18,7 @@ from dataclasses import replace
 from types import TracebackType
 from typing import Self
 
+from kvclient import _hints
 from kvclient._backend import sync as _backend
 from kvclient._lock_options import LockOptions, queue_name
 from kvclient._requests import MISSING, deadline_after, invalid, wait_seconds
@@ -61,6 +62,7 @@ class _Use:
         return self.is_block or not is_lost or self.caller != other.caller
 
 
+@_hints.explains_mistakes(_hints.LOCK)
 class Lock:
     """A distributed lock or one slot of a semaphore. Create it with `kv.lock` or `kv.semaphore`.
 

@@ -12,12 +12,12 @@ import os
 import time
 from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, ValuesView
 from copy import copy
-from typing import Self
+from typing import Self, overload
 
 from kvapi.v1 import kv_pb2
 from kvclient._backend import sync as _backend
 from kvclient._backend.channels import process_lock
-from kvclient._decoding import key_value_from
+from kvclient._decoding import default_item, key_value_from
 from kvclient._requests import deadline_after, invalid, wait_seconds
 from kvclient._sync.subscription import Subscription
 from kvclient.errors import ClientClosed, DeadlineExceeded, KvError
@@ -117,6 +117,24 @@ class Mirror(Subscription, Mapping[StrOrBytes, KeyValue]):
         if found is None:
             raise KeyError(key)
         return found
+
+    @overload  # type: ignore[override]
+    def get(self, key: StrOrBytes, default: None = None) -> KeyValue | None: ...
+
+    @overload
+    def get(self, key: StrOrBytes, default: StrOrBytes) -> KeyValue: ...
+
+    def get(self, key: StrOrBytes, default: StrOrBytes | None = None) -> KeyValue | None:
+        """Look up a key.
+
+        Args:
+            key: The whole key, including the mirror's prefix.
+            default: The value of a key that does not exist. The result is then false and has revision 0.
+
+        Returns:
+            The key with its value, or None if it does not exist.
+        """
+        return super().get(key, default_item(key, default))
 
     def __iter__(self) -> Iterator[bytes]:
         return iter(self.copy())

@@ -3,14 +3,16 @@
 
 from __future__ import annotations
 
+import copy
+import inspect
 import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, ClassVar, TypeVar, overload
 
 from kvclient import _decoding as decoding
+from kvclient import _hints, _retry, types
 from kvclient import _requests as requests
-from kvclient import _retry, types
 from kvclient._backend import sync as _backend
 from kvclient._lease_requests import LeaseHandle, expiring, required_ttl_ms
 from kvclient._namespace import ROOT, Namespace
@@ -42,6 +44,7 @@ PAGE_ITEMS = 500
 """The number of keys that `range` fetches per page."""
 
 
+@_hints.explains_mistakes(_hints.CLIENT)
 class Operations:
     """Reads and writes keys. Every operation can raise a `KvError`."""
 
@@ -68,6 +71,7 @@ class Operations:
         self,
         key: StrOrBytes,
         *,
+        default: None = None,
         consistency: ConsistencyLike | None = None,
         max_staleness: Duration | None = None,
         timeout: Duration | None = None,
@@ -78,33 +82,33 @@ class Operations:
         self,
         key: StrOrBytes,
         *,
-        default: T,
+        default: StrOrBytes,
         consistency: ConsistencyLike | None = None,
         max_staleness: Duration | None = None,
         timeout: Duration | None = None,
-    ) -> types.Value | T: ...
+    ) -> types.Value: ...
 
     def get(
         self,
         key: StrOrBytes,
         *,
-        default: Any = None,
+        default: StrOrBytes | None = None,
         consistency: ConsistencyLike | None = None,
         max_staleness: Duration | None = None,
         timeout: Duration | None = None,
-    ) -> Any:
+    ) -> types.Value | None:
         """Read a key.
 
         Args:
             key: 1 to 4,096 bytes. A str is encoded as UTF-8.
-            default: The result if the key does not exist.
+            default: The value of a key that does not exist. The result is then a false `Value` at revision 0.
             consistency: "strong", "eventual", "bounded" or, in a session, "session". Defaults to "strong", or
                 to "session" in a session.
             max_staleness: Seconds by which the serving replica may lag. It implies "bounded" consistency.
             timeout: Seconds for all attempts together. None uses the client's default.
 
         Returns:
-            A `Value` with the key's value and revision, or `default`.
+            A `Value` with the key's value and revision, or None if the key does not exist.
 
         Raises:
             Unavailable: No replica could serve the read in time.
@@ -116,8 +120,9 @@ class Operations:
         """
         resolved = read_consistency(consistency, max_staleness, self._default_read)
         call = requests.get_call(self._namespace.full_key(key), resolved, max_staleness)
+        missing = None if default is None else decoding.default_value(key, default)
         value = decoding.value_from(self._execute(call, timeout), call.request.key, self.prefix)
-        return default if value is None else value
+        return missing if value is None else value
 
     def get_result(
         self,
@@ -246,7 +251,7 @@ class Operations:
         Args:
             key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             value: Up to 1.5 MiB. Give either this or `json`.
-            json: A document to store as JSON instead of `value`.
+            json: A document, a pydantic model or a dataclass to store as JSON instead of `value`.
             ttl: Seconds after which the key is deleted. It is never deleted earlier.
             lease: A lease or its id. The key is deleted when the lease ends. The first use of a lease object
                 in a shard makes an extra request, which has its own `timeout`.
@@ -369,6 +374,62 @@ class Operations:
         return self.put(
             key, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl, if_revision=expected, timeout=timeout
         )
+
+    def update(
+        self,
+        key: StrOrBytes,
+        model: type[T],
+        change: Callable[[T], T | None],
+        *,
+        default: T | None = None,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> T:
+        """Change a JSON value atomically. Stored fields that `model` does not know are kept.
+
+        This needs pydantic. It runs an optimistic transaction, so concurrent updates all take effect.
+
+        Args:
+            key: 1 to 4,096 bytes. A str is encoded as UTF-8.
+            model: The type of the value, as for `Value.json`.
+            change: A regular function that receives the current value, and either modifies it or returns a
+                new one. It runs again after a conflict, so it should have no other side effects. If it
+                raises, nothing is written.
+            default: The value to start from if the key does not exist. `change` receives a copy.
+            ttl: Seconds after which the key is deleted. By default the key keeps its TTL or lease.
+            timeout: Seconds for all attempts together. None uses the client's default.
+
+        Returns:
+            The value that was written.
+
+        Raises:
+            KeyError: The key does not exist, and no `default` was given.
+            InvalidJson: The stored value does not fit the model.
+            InvalidArgument: The new value does not fit the model, or a field that the model does not know
+                belongs to a list item that was changed. Nothing was written.
+            OutcomeUnknown: The update may or may not have taken effect.
+
+        Example:
+            user = kv.update("user/7", User, lambda user: user.tags.append("admin"))
+        """
+        raw = requests.key_bytes(key)
+        if not callable(change) or inspect.iscoroutinefunction(change):
+            raise invalid("change", "expected a regular function that takes the value, such as a lambda")
+
+        def body(transaction: OptimisticTransaction) -> T:
+            stored = transaction.get(raw)
+            if stored is not None:
+                value = stored.json(model)
+            elif default is not None:
+                value = copy.deepcopy(default)
+            else:
+                raise KeyError(f"the key {quoted(key)} does not exist; pass default= to create it")
+            returned = change(value)
+            value = value if returned is None else returned
+            transaction.put(raw, json=requests.updated_document(raw, value, model, stored), ttl=ttl)
+            return value
+
+        return self.run_in_transaction(body, timeout=timeout)
 
     def delete(
         self,
@@ -857,8 +918,8 @@ class Operations:
 
         Example:
             def double(t: kvclient.OptimisticTransaction) -> None:
-                if current := t.get("n"):
-                    t.put("n", json=2 * current.json())
+                current = t.get("n", default="1")
+                t.put("n", json=2 * current.json())
 
             kv.run_in_transaction(double)
         """

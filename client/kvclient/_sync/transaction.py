@@ -15,11 +15,12 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from types import TracebackType
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
+from kvclient import _hints
 from kvclient import _requests as requests
 from kvclient._backend import sync as _backend
-from kvclient._decoding import value_from
+from kvclient._decoding import default_value, unstored_value, value_from
 from kvclient._lease_requests import LeaseHandle, keep_ttl_of
 from kvclient._namespace import Namespace
 from kvclient._requests import Call
@@ -27,18 +28,12 @@ from kvclient._reservation import Reservation
 from kvclient._sync.txn import Txn
 from kvclient.errors import Conflict, DeadlineExceeded, KvError, Overloaded, QueueTimeout, Unavailable
 from kvclient.expressions import Delete, Increment, Key, Put
-from kvclient.types import Consistency, Duration, ReplicaRole, Served, StrOrBytes, TxnResult, Value
-
-T = TypeVar("T")
+from kvclient.types import Consistency, Duration, StrOrBytes, TxnResult, Value, is_typed
 
 RESERVE_TIMEOUT_S = 4.5
 """The timeout of a read that waits for a reservation. Its first attempt outlasts a node's longest wait."""
 RELEASE_TIMEOUT_S = 0.5
 """The timeout for releasing a reservation. If that fails, the node expires the reservation by itself."""
-
-_NOT_SERVED = Served(
-    node="", role=ReplicaRole.UNSPECIFIED, consistency=None, shard=0, revision=0, hlc=0, staleness=None
-)
 
 
 class _State(enum.Enum):
@@ -47,6 +42,7 @@ class _State(enum.Enum):
     CLOSED = "has ended; create a new one"
 
 
+@_hints.explains_mistakes(_hints.TRANSACTION)
 class OptimisticTransaction:
     """A transaction that reads keys, buffers its writes, and commits them when its block ends.
 
@@ -109,12 +105,12 @@ class OptimisticTransaction:
             self._release(self._reservation, list(self._reserved))
 
     @overload
-    def get(self, key: StrOrBytes) -> Value | None: ...
+    def get(self, key: StrOrBytes, *, default: None = None) -> Value | None: ...
 
     @overload
-    def get(self, key: StrOrBytes, *, default: T) -> Value | T: ...
+    def get(self, key: StrOrBytes, *, default: StrOrBytes) -> Value: ...
 
-    def get(self, key: StrOrBytes, *, default: Any = None) -> Any:
+    def get(self, key: StrOrBytes, *, default: StrOrBytes | None = None) -> Value | None:
         """Read a key with a strong read. Reading it again returns the same value without a request.
 
         The transaction sees its own puts and deletes. The `Value` of an uncommitted put has only `key` and
@@ -122,29 +118,30 @@ class OptimisticTransaction:
 
         Args:
             key: 1 to 4,096 bytes. A str is encoded as UTF-8.
-            default: The result if the key does not exist.
+            default: The value of a key that does not exist. The result is then a false `Value` at revision 0.
 
         Returns:
-            A `Value`, as from the client's `get`, or `default`.
+            A `Value`, as from the client's `get`, or None if the key does not exist.
 
         Raises:
             InvalidArgument: The transaction is not open, or has already incremented the key.
         """
         self._check_open()
         raw = requests.key_bytes(key)
+        missing = default_value(raw, default)
         self._requested.add(raw)
         written = self._writes.get(raw)
         if isinstance(written, Increment):
             message = f"{requests.quoted(raw)} is incremented at commit; read it before incrementing it"
             raise requests.invalid("key", message)
         if written is not None:
-            return _uncommitted(written) if isinstance(written, Put) else default
+            return unstored_value(Value, raw, written.value) if isinstance(written, Put) else missing
         if raw not in self._read:
             fetched = self._prefetched[raw] if raw in self._prefetched else self._fetch(raw)
             self._check_open()
             self._read.setdefault(raw, fetched)  # Concurrent reads of a key all return the first response.
         value = self._read[raw]
-        return default if value is None else value
+        return missing if value is None else value
 
     def _fetch(self, key: bytes) -> Value | None:
         left = self._time_left()
@@ -207,10 +204,13 @@ class OptimisticTransaction:
     ) -> None:
         """Write a key at commit. The last write of a key wins.
 
+        If the transaction has read the key, a model or a dataclass keeps the stored fields that it does not
+        know, as in `update`.
+
         Args:
             key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             value: Up to 1.5 MiB. Give either this or `json`.
-            json: A document to store as JSON instead of `value`.
+            json: A document, a pydantic model or a dataclass to store as JSON instead of `value`.
             ttl: Seconds after which the key is deleted.
             lease: A lease or its id. The key is deleted when the lease ends.
             keep_ttl: If True, a key that has a TTL or a lease keeps it. The default is True if this
@@ -222,6 +222,8 @@ class OptimisticTransaction:
         self._check_open()
         raw = requests.key_bytes(key)
         keep_ttl = keep_ttl_of(keep_ttl, raw in self._requested and ttl is None and lease is None)
+        if is_typed(json) and raw in self._read and not isinstance(self._writes.get(raw), Delete):
+            json = requests.updated_document(raw, json, type(json), self._read[raw])
         put = Put(raw, value, json=json, ttl=ttl, lease=lease, keep_ttl=keep_ttl)
         self._writes[raw] = _replacing(self._writes.get(raw), put)
 
@@ -295,19 +297,6 @@ class OptimisticTransaction:
     def _check_open(self) -> None:
         if self._state is not _State.OPEN:
             raise requests.invalid("transaction", self._state.value)
-
-
-def _uncommitted(put: Put) -> Value:
-    return Value(
-        key=put.key,
-        value=put.value,
-        revision=0,
-        create_revision=0,
-        version=0,
-        hlc=0,
-        tentative=False,
-        served=_NOT_SERVED,
-    )
 
 
 def _replacing(earlier: Put | Delete | Increment | None, later: Put | Increment) -> Put | Increment:

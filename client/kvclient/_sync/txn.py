@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from kvclient import _hints
 from kvclient._decoding import txn_result_from
 from kvclient._lease_requests import LeaseHandle
 from kvclient._namespace import Namespace
@@ -16,6 +17,7 @@ from kvclient.expressions import Compare, Operation, Put
 from kvclient.types import Duration, TxnResult
 
 
+@_hints.explains_mistakes(_hints.TXN)
 class Txn:
     """A builder for an atomic if-then-else transaction. Create it with `kv.txn()`.
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Generic, cast
 
 from kvapi.v1 import kv_pb2
+from kvclient import _hints
 from kvclient._decoding import change_from
 from kvclient._requests import deadline_after, wait_seconds
 from kvclient._sync.context import ClientContext
@@ -36,6 +37,7 @@ RESET = kv_pb2.WATCH_STATE_RESET
 SYNCED = kv_pb2.WATCH_STATE_SYNCED
 
 
+@_hints.explains_mistakes(_hints.WATCH)
 class Watch(Subscription, Generic[Event]):
     """An iterator over the changes of some keys. Create it with `kv.watch`.
 

@@ -21,8 +21,6 @@ TTL_S_MAX = 100 * 365 * 86_400
 NAME_SIZE_BYTES_MAX = 2_048
 """Longer names are hashed. The rest of a key's 4 KiB is left for the namespace and the adapter's prefix."""
 OUTAGE_ERRORS = (kvclient.DeadlineExceeded, kvclient.OutcomeUnknown, kvclient.Unavailable)
-UNDECODABLE_VALUE = "UNDECODABLE_VALUE"
-"""The reason of the error for a stored value that an adapter cannot decode."""
 
 AnyClient = TypeVar("AnyClient", "kvclient.Client", "kvclient.AsyncClient")
 
@@ -92,14 +90,11 @@ async def _own_until_shutdown() -> AsyncGenerator[_Clients[kvclient.AsyncClient]
 
 
 def undecodable(key: bytes, expected: str, cause: Exception) -> kvclient.KvError:
-    """Return the error for a stored value that an adapter cannot decode.
-
-    It is no `ValueError`, with which Django's `incr` reports a missing key.
-    """
+    """Return the error for a stored value that an adapter cannot decode."""
     return kvclient.KvError(
         f"cannot decode the value as {expected} ({type(cause).__name__}: {cause}); delete the key, and if "
         "another program wrote it, give each program its own namespace",
-        reason=UNDECODABLE_VALUE,
+        reason="UNDECODABLE_VALUE",
         definite=True,
         key=key,
     )

@@ -23,13 +23,7 @@ from kvclient.contrib._shared import clamp_ttl, shared_client, undecodable
 
 logger = logging.getLogger("kvclient")
 
-_TRANSIENT_ERRORS = (
-    kvclient.DeadlineExceeded,
-    kvclient.NoSpace,
-    kvclient.OutcomeUnknown,
-    kvclient.Overloaded,
-    kvclient.Unavailable,
-)
+_RETRIED_ERRORS = (kvclient.TransientError, kvclient.LockTimeout)
 
 
 class KvnodeBackend(KeyValueStoreBackend):
@@ -105,7 +99,7 @@ class KvnodeBackend(KeyValueStoreBackend):
         Returns:
             True if the cluster was unreachable, overloaded or full.
         """
-        return isinstance(exc, _TRANSIENT_ERRORS)
+        return isinstance(exc, _RETRIED_ERRORS)
 
     def get(self, key: bytes) -> bytes | None:
         """Read a key.
@@ -297,7 +291,7 @@ class KvnodeBackend(KeyValueStoreBackend):
                     contents = chord.contents() if status is Status.COMPLETE else None
                     if not chord.prepare_end() or lock.lost:
                         continue
-                except _TRANSIENT_ERRORS as error:
+                except _RETRIED_ERRORS as error:
                     held.close()
                     failures += 1
                     self._back_off_or_raise(request.group, error, failures)

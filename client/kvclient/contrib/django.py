@@ -23,17 +23,17 @@ from kvclient import Delete, Get, Increment, Key, KvError, Put
 from kvclient.contrib._large_values import AnyClient, LargeValues, Steps, run, run_async, scan
 from kvclient.contrib._shared import (
     OUTAGE_ERRORS,
-    UNDECODABLE_VALUE,
     check_url,
     clamp_ttl,
     encode_name,
     shared_async_client,
     shared_client,
-    undecodable,
 )
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+_UNDECODABLE = "The cache cannot decode the value of the key"
 
 _MISSING = object()
 _MOVE_ATTEMPTS = 3
@@ -383,11 +383,11 @@ def _ignoring_undecodable() -> Iterator[None]:
     """Log and suppress the error for a session that cannot be unpickled."""
     try:
         yield
-    except KvError as error:
-        if error.reason != UNDECODABLE_VALUE:
+    except Exception as error:
+        if not any(note.startswith(_UNDECODABLE) for note in getattr(error, "__notes__", ())):
             raise
-        # The error's own message contains the session key, which is a secret.
-        _logger.warning("A session cannot be unpickled, so its user gets a new one: %r", error.__cause__)
+        # The error's note contains the session key, which is a secret.
+        _logger.warning("A session cannot be unpickled, so its user gets a new one: %r", error)
 
 
 def _move(values: LargeValues, source: bytes, target: bytes) -> Steps[bool]:
@@ -436,11 +436,20 @@ def _dumps(value: Any) -> bytes:
 
 def _loads(key: bytes, data: bytes) -> Any:
     try:
-        return pickle.loads(data) if data.startswith(pickle.PROTO) else int(data)
+        if data.startswith(pickle.PROTO):
+            return pickle.loads(data)
+        with suppress(ValueError):  # Callers of `incr` would take a ValueError for a missing key.
+            return int(data)
+        raise pickle.UnpicklingError("the value is neither an integer nor a pickle")
     except (SynchronousOnlyOperation, InterfaceError, OperationalError, KvError, MemoryError):
         raise  # The value may be intact, so a session must not be replaced.
     except Exception as error:  # Unpickling can raise anything.
-        raise undecodable(key, "an integer or a pickle", error) from error
+        # Libraries catch the original class, which Django's own backends raise too.
+        error.add_note(
+            f"{_UNDECODABLE} {key!r}; delete the key, and if another program wrote it, give each program its "
+            "own namespace."
+        )
+        raise
 
 
 def _load(values: LargeValues, found: kvclient.Value | None, default: Any) -> Steps[Any]:

@@ -151,7 +151,7 @@ async def test_json_values_round_trip_and_decoding_errors_name_the_key(cluster: 
         await kv.batch().put("null", json=None).run()
         assert await kv.put_many({"text": "x"}, as_json=True) == 1
         found = await kv.get_many(documents)
-        assert {key: value.json() for key, value in found.items() if value} == documents
+        assert {key: value.json() for key, value in found.items() if value is not None} == documents
         assert {item.key.decode(): item.json() async for item in kv.range()} == documents
         await kv.put("plain", b"\xff{")
         read = [

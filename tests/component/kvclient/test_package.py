@@ -34,7 +34,8 @@ def test_package_imports_only_dependencies_of_the_client_wheel() -> None:
                 assert node.level == 0
                 roots.add((node.module or "").partition(".")[0])
         assert "kvcommon.certificates" not in path.read_text(encoding="utf-8"), path
-        assert roots - set(sys.stdlib_module_names) <= ALLOWED | FOR_TYPE_CHECKERS, path
+        optional = {"pydantic"} if path.name == "_models.py" else set()
+        assert roots - set(sys.stdlib_module_names) <= ALLOWED | FOR_TYPE_CHECKERS | optional, path
 
 
 def test_package_has_py_typed_marker() -> None:

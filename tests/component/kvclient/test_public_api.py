@@ -71,7 +71,7 @@ def test_public_members_are_documented_and_show_readable_defaults() -> None:
 
 def test_pydoclint_covers_every_module_with_public_api() -> None:
     config = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())
-    files = {inspect.getfile(member).replace("/_sync/", "/_async/") for member in MEMBERS}
+    files = {inspect.getfile(inspect.unwrap(member)).replace("/_sync/", "/_async/") for member in MEMBERS}
     assert [file for file in files if re.search(config["tool"]["pydoclint"]["exclude"], file)] == []
 
 
@@ -116,7 +116,7 @@ async def test_optimistic_transaction_reads_and_writes_like_the_client(kv: kvcli
     async with kv.transaction() as t:
         found = await t.get("k")
         assert (found.json(), found.revision) == (1, written.revision)
-        assert await t.get("missing", default=7) == 7
+        assert await t.get("missing", default="7") == "7"
         t.put("k", json=[2])
         own = await t.get("k")
         assert (own.json(), own.revision) == ([2], 0)
