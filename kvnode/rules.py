@@ -39,7 +39,7 @@ Raising the offset to such a number could exhaust the number space.
 SEQUENCE_SCAN_WORK_MAX: Final = 2_000
 """The work of one sequential put's search for the newest name, where other keys share the prefix."""
 SEQUENCE_SEARCH_WORK_MAX: Final = 20_000
-"""The work of the searches of all sequential puts in one entry (invariant 15)."""
+"""The work of the searches of all sequential puts in one entry (invariant 48)."""
 
 # ---- work and space ----------------------------------------------------------------------------------------
 

@@ -6,7 +6,7 @@ once it has been read back, which an additional entry NAME.verified records. Oth
 Only backups of the same cluster and generation replace each other. A cluster that has lost all its disks
 bootstraps again with the same id, and its empty backups must not displace those that have the data.
 
-A backup is deleted only if enough verified backups of its generation sort after it (invariant 26). The last
+A backup is deleted only if enough verified backups of its generation sort after it (invariant 56). The last
 verified one therefore survives every interruption and every concurrent command.
 """
 

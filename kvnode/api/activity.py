@@ -138,7 +138,7 @@ class ActivityHandler:
     async def report(self, request: ActivityRequest) -> ActivityResponse:
         """Return the estimates for the caller, and keep the node sampling."""
         caller = CALLER.get()
-        # Every user may call this method, so the calls take turns with other expensive work (invariant 15).
+        # Every user may call this method, so the calls take turns with other expensive work (invariant 48).
         await self.scheduler.reserve(caller.user, "activity", limits.REQUESTS_WORK_MAX)
         self.activity.keep_sampling()
         return report(self.activity, caller, self.loop.time())

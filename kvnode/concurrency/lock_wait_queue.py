@@ -10,7 +10,7 @@ Invariants:
   read of several rows also waits for a later prepare if it saw a newer row, because the rows would otherwise
   be inconsistent. Every read waits for a deletion in steps, whose keys are inconsistent until it ends.
 - Every check of locks is charged to the work queue. Once that has no room for them, further checks wait for a
-  later iteration of the event loop (invariant 15). A transaction keeps its place during that wait, so no
+  later iteration of the event loop (invariant 48). A transaction keeps its place during that wait, so no
   younger waiter overtakes it.
 """
 

@@ -1,4 +1,4 @@
-"""Serializes a large response to a read in slices, so that other work can run between them (invariant 15).
+"""Serializes a large response to a read in slices, so that other work can run between them (invariant 48).
 
 A message's fields may be serialized one after the other, and so may the items of a repeated field. Only the
 lengths of the enclosing fields have to wait for their content.

@@ -213,7 +213,7 @@ async def _events(
         header = response.header
         assert header is not None
         for event in response.events:
-            # Invariant 27: the rules may have changed while the client was reading the previous event.
+            # Invariant 58: the rules may have changed while the client was reading the previous event.
             check_still_allowed(session.response_authorization)
             yield header, event
 

@@ -58,7 +58,7 @@ def library_header(header: EtcdResponseHeader | None) -> etcd_pb2.EtcdResponseHe
 
 
 def check_still_allowed(authorization: Authorization | None) -> None:
-    """Raise the audited error if a response has lost its permission while it was waiting (invariant 27)."""
+    """Raise the audited error if a response has lost its permission while it was waiting (invariant 58)."""
     if authorization is not None and (denial := authorization.denial()) is not None:
         raise denial
 

@@ -136,7 +136,7 @@ class Addresses(Subsystem):
         return route.address not in (route.mapped, link.advertised) and link.answered_at <= route.kept_until
 
     def check_incarnation(self, peer: NodeName, boot_id: int, advertised: str, is_response: bool) -> None:
-        """Reject a peer's new incarnation while the old one may still run (invariant 22).
+        """Reject a peer's new incarnation while the old one may still run (invariant 52).
 
         Args:
             peer: The member's name.

@@ -3,7 +3,7 @@
 A cluster needs a majority to run, but all of its nodes to bootstrap. An empty node takes part in a bootstrap
 only if every node in its configuration responds and is also empty. The node whose name sorts first then
 writes the initial cluster map. If any node already has a map or does not respond, there is no bootstrap, so
-nodes that lost their disks can never outvote the node that has the data (invariant 22).
+nodes that lost their disks can never outvote the node that has the data (invariant 51).
 The nodes in `cluster.seeds` can prevent a bootstrap in the same way, but are not part of the initial map.
 """
 

@@ -2,7 +2,7 @@
 
 The lost generation kept running after the point that the new one recovers. During that time it assigned
 revisions and may have revoked permissions. The new generation must not reuse those revisions or grant those
-permissions again (invariants 25 and 27).
+permissions again (invariants 25 and 54).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Detects a backup that was restored on several nodes, creating clusters with the same id (invariant 25).
+"""Detects a backup that was restored on several nodes, creating clusters with the same id (invariant 53).
 
 A restored node invites the other nodes in its configuration, which should start with empty data directories.
 Until they have joined, it probes them for a different cluster with the same id. Clients that know both

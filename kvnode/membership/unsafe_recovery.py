@@ -236,7 +236,7 @@ def _completions(
 
     The running node cannot do this. A push aborts a transaction whose anchor has lost the decision, even if
     a participant has applied the commit. An anchor resends a commit forever to a shard that lost its vote.
-    And a remaining lock could block more of the pending writes than one entry may apply (invariant 15).
+    And a remaining lock could block more of the pending writes than one entry may apply (invariant 48).
     """
     for txn, vote in list(transactions.prepared.items()):
         end = commits.get(txn, TxnOutcome(committed=False))

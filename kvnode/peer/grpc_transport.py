@@ -483,7 +483,7 @@ class GrpcTransport:
         """Fail the stream, and replace its connection unless the time was spent on connecting.
 
         A handshake takes many iterations of both event loops. If every timeout restarted it, busy nodes would
-        stay disconnected for as long as their load lasts (invariant 15). If the other connection is down too,
+        stay disconnected for as long as their load lasts (invariant 49). If the other connection is down too,
         the cause is probably the network, and frequent attempts notice sooner that it has healed.
         """
         was_connecting = not was_ready and not connection.streams[kind].was_open

@@ -156,7 +156,7 @@ class Heartbeats:
         self._all_announced = asyncio.Event()
         self._stopped = False
         self._on_response = on_response
-        """Receives full responses and those with a cluster map before they confirm a read (invariant 27)."""
+        """Receives full responses and those with a cluster map before they confirm a read (invariant 58)."""
 
     def start(self) -> None:
         """Send the first heartbeat to every peer."""

@@ -328,7 +328,7 @@ class _Lane:
             if call is None:
                 continue
             if has_newer_map and result.response is not None and call.message.method in READ_METHODS:
-                # Invariant 27: the read is authorized by rules that are at least as new as the peer's.
+                # Invariant 58: the read is authorized by rules that are at least as new as the peer's.
                 self._relay.fetch_map_for(call, map_epoch, _outcome_of(result))
             else:
                 call.finish(_outcome_of(result))

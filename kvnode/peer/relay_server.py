@@ -39,7 +39,7 @@ class RelayedCall(Call):
         """True if the response discloses keys, so that the rules must still hold when it is sent."""
 
     def check_access_rules(self) -> None:
-        """Raise `Unavailable` if the rules have changed since the call was authorized (invariant 27).
+        """Raise `Unavailable` if the rules have changed since the call was authorized (invariant 58).
 
         The same applies if the forwarding node has been removed from the cluster since then.
         """

@@ -3,7 +3,7 @@
 See Ongaro 2014, chapter 5. The sender reads the shard's flushed rows from one consistent view of the store.
 The receiver writes the rows to the shard's inactive side in small transactions, between which flushes run.
 One last transaction switches sides, and keeps its own pending eventual writes. A crash leaves either the old
-state or the new one (invariant 14).
+state or the new one (invariant 47).
 
 A receiver without room for both states discards its replica, and the next transfer fills an empty one.
 Invariant: it does so only if a majority without it has every entry of its log that can be committed.
@@ -309,7 +309,7 @@ class Snapshots:
             incoming.handlers -= 1
             incoming.active_at = self.driver.loop.time()
         # The floor of a replica that was removed meanwhile may not cover the snapshot. If the shard returned,
-        # an acknowledgement would make the directory look stale (invariant 22).
+        # an acknowledgement would make the directory look stale (invariant 52).
         return replication_pb2.InstallSnapshotResponse(success=self.replicas.get(request.shard) is replica)
 
     async def _receive(

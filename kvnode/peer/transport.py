@@ -201,7 +201,7 @@ class CheckedTransport:
             type(response) is backup_peer_pb2.ReadSnapshotResponse
             and response.message.map_epoch > self._headers.map.epoch
         ):
-            # Invariant 27: the read is authorized by rules that are at least as new as the peer's.
+            # Invariant 58: the read is authorized by rules that are at least as new as the peer's.
             try:
                 async with asyncio.timeout_at(until):
                     await self._fetch_map(to, response.message.map_epoch)

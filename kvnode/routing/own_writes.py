@@ -1,7 +1,7 @@
 """Keeps a strong request from overtaking its client's eventual writes of the keys that it depends on.
 
 One rule holds for reads, writes, transactions and the start of a watch: the request waits until those writes
-are applied, and fails with a definite error at its deadline (invariant 11). A read would otherwise return
+are applied, and fails with a definite error at its deadline (invariant 46). A read would otherwise return
 an older value than its client has written. An increment or a change of the TTL would discard the value that
 it should build on, because a strong write supersedes the eventual puts that reach the log after it.
 

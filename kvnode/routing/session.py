@@ -24,7 +24,7 @@ from kvnode.shard.replica import Replica
 from kvnode.types import Hlc, Index, NodeName, Origin, Shard
 
 LARGE_TOKEN_SIZE_BYTES: Final = 512
-"""The work on a token of at least this size is charged to the meter (invariant 15)."""
+"""The work on a token of at least this size is charged to the meter (invariant 48)."""
 _PART_SIZE_BYTES_MIN: Final = 6
 _PARTS_FREE: Final = 32
 """On average, the positions and origins of a real token are larger. Tiny ones would only cost time."""

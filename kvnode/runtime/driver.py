@@ -50,7 +50,7 @@ YIELD_TIME_SHARE: Final = 0.5
 at most for this share of that drain's duration.
 
 A heartbeat, a vote or a handshake takes many iterations. If each of them applied a part of a backlog, those
-exchanges would time out and cause elections (invariant 15).
+exchanges would time out and cause elections (invariant 49).
 """
 
 

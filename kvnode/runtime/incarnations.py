@@ -2,7 +2,7 @@
 
 Such a node may have lost votes or entries that it acknowledged, so it must never participate again.
 
-Invariant 22: a directory is rejected only if it contradicts something that it had made durable and then
+Invariant 52: a directory is rejected only if it contradicts something that it had made durable and then
 announced. Missing evidence is no proof. Peers remember two facts about each directory:
 
 - The random boot id of its latest start. A copy has another id for that incarnation, or has not reached it.

@@ -1,4 +1,4 @@
-"""Aborts calls in flight when their user loses the permission to make them (invariant 27).
+"""Aborts calls in flight when their user loses the permission to make them (invariant 58).
 
 When the access rules change, every call is authorized again in the same event loop iteration, so no response
 can be sent in between. A timer detects expired credentials.

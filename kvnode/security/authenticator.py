@@ -3,7 +3,7 @@
 Every node authenticates calls by itself, using the access rules in its cluster map. There is no login state,
 so a restart does not invalidate any client. Secrets, even incorrect ones, never appear in errors or logs.
 
-Invariant 27: a password, a common name or a port's own client CA yields a principal only on a keyspace's
+Invariant 60: a password, a common name or a port's own client CA yields a principal only on a keyspace's
 port, and that principal has no permission outside the keyspace.
 """
 

@@ -1,7 +1,7 @@
 """Role-based access control: pure functions that evaluate and change the users, roles and tokens.
 
 The access rules are stored in the cluster map. A user `KEYSPACE/NAME` belongs to one keyspace, and no role
-gives it a permission outside of it (invariant 27).
+gives it a permission outside of it (invariant 60).
 """
 
 from __future__ import annotations

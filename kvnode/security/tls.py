@@ -142,7 +142,7 @@ class Tls(TrustedAuthorities):
 
     def rejection_reason(self, certificate: Certificate) -> str:
         """Return why a certificate that TLS has verified is not of this cluster, or "" if it is (invariant
-        27).
+        57).
         """
         configured = self._settings.trust_domain
         own = [configured] if configured else self._chain[0].trust_domains

@@ -1,4 +1,4 @@
-"""Limits the time, memory and disk space that one log entry or one read may take (invariants 15 and 31).
+"""Limits the time, memory and disk space that one log entry or one read may take (invariants 31 and 48).
 
 **Work** is counted in units, and a unit is the work of reading one small row. The state machine charges its
 `WorkMeter` wherever it reads or writes a row. The charges depend only on replicated state and not on

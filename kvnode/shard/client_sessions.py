@@ -13,7 +13,7 @@ Invariant 12 of docs/guarantees.md has two parts:
   the current `horizon` as `after`.
 - A new request is rejected only if the shard cannot distinguish it from a retry.
 
-Users are isolated (invariant 27). Each has its own sessions and its own horizon, and a full shard evicts the
+Users are isolated (invariant 59). Each has its own sessions and its own horizon, and a full shard evicts the
 sessions of the user who has the most.
 """
 

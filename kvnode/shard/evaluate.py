@@ -57,7 +57,7 @@ def prefix_interval(prefix: bytes) -> Interval:
 def check_lease_keys(expiry: Expiry, lease: int, prefixes: list[bytes]) -> int:
     """Raise `PermissionDenied` if there are prefixes, and a key of the lease has none of them.
 
-    Another user may have attached keys that the lease's owner may not list or delete (invariant 27). Return
+    Another user may have attached keys that the lease's owner may not list or delete (invariant 59). Return
     the number of index lookups.
     """
     if not prefixes:

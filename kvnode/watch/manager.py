@@ -1,6 +1,6 @@
 """Manages a node's watches: opens their readers, schedules their streams, and evicts buffered events.
 
-Invariant 21: watches are bounded in number and memory, and get a bounded share of each loop iteration.
+Invariant 40: watches are bounded in number and memory, and get a bounded share of each loop iteration.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Tests that etcd's clients keep their certificates and passwords, which open one keyspace (invariant 27)."""
+"""Tests that etcd's clients keep their certificates and passwords, which open one keyspace (invariant 60)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Checks that the documentation refers only to test paths that exist."""
+"""Checks the documentation's test paths and links, and the length of its invariants."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ TESTS = ROOT / "tests"
 SUITES = "|".join(sorted(path.name for path in TESTS.iterdir() if path.is_dir()))
 TEST_PATH = re.compile(rf"(?<![\w/.-])tests/[\w/.*-]*|(?<=`)(?:{SUITES})/[\w/.*-]*|(?<![\w/])test_[\w*]+\.py")
 """A path from the repository's root, a path from `tests/` in backticks, or the bare name of a test module."""
+INVARIANT_WORDS_MAX = 65
 
 
 def missing_paths(line: str) -> list[str]:
@@ -73,3 +74,22 @@ def test_link_check_reports_missing_files_and_headings(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text("# The `first` step\n[a](#the-first-step) [b](page.md#second) [c](absent.md)")
     assert broken_links(page) == ["page.md#second", "absent.md#"]
+
+
+def words_of_invariants(page: str) -> dict[int, int]:
+    """Return the number of words in each numbered item of the section "Invariants"."""
+    section = page.partition("\n## Invariants\n")[2].partition("\n#")[0]
+    _, *items = re.split(r"^(\d+)\. ", section, flags=re.MULTILINE)
+    return {int(number): len(text.split()) for number, text in zip(items[::2], items[1::2], strict=True)}
+
+
+def test_invariants_are_short() -> None:
+    """Give a further claim a new number at the end, and move a condition to the table of limits."""
+    words = words_of_invariants((ROOT / "docs" / "guarantees.md").read_text(encoding="utf-8"))
+    assert words
+    assert {number: count for number, count in words.items() if count > INVARIANT_WORDS_MAX} == {}
+
+
+def test_words_of_an_invariant_are_counted_across_lines_and_paragraphs() -> None:
+    page = "\n## Invariants\n\n1. One [two](a.md)\n   three.\n\n   Four.\n2. One.\n## Next\n3. No."
+    assert words_of_invariants(page) == {1: 4, 2: 1}

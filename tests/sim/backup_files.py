@@ -1,4 +1,4 @@
-"""Runs the product's verify, restore and export on a backup file and checks the results (invariant 26)."""
+"""Runs the product's verify, restore and export on a backup file and checks the results (invariant 55)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Checks that no lock is stuck (invariant 10).
+"""Checks that no lock is stuck (invariant 45).
 
 While all shards of a prepared transaction are healthy, it must be resolved within the push timeout and a few
 round trips. A shard is healthy while it keeps one leader in one term, and a majority that includes the leader

@@ -1,4 +1,4 @@
-"""Checks each response to a call with a token against its node's current access rules (invariant 27).
+"""Checks each response to a call with a token against its node's current access rules (invariant 58).
 
 The rules are interpreted here a second time, independently of `kvnode.security`.
 """

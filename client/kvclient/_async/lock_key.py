@@ -231,7 +231,7 @@ class LockKey:
         shards = await context.executor.topology.count_shards(context.deadline(self.call_timeout))
         part = ShardLease(state, shard_of(self._prefix, shards), self._prefix, 0.0, context.execute_unqueued)
         # A retry returns the lease of an earlier attempt, so the TTL counts from before the first
-        # (invariant 28).
+        # (invariant 61).
         sent = boot_time()
         pending = PendingGrant(call, context.executor.request_ids)
         part.pending = pending

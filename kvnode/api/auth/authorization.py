@@ -1,4 +1,4 @@
-"""Authorizes a call in flight again, and audits it when it ends (invariant 27).
+"""Authorizes a call in flight again, and audits it when it ends (invariant 58).
 
 Every call that is checked after its admission uses this, on the node's own port and on those of keyspaces.
 """

@@ -1,4 +1,4 @@
-"""Binds the identifiers that a client chooses to its authenticated user (invariant 27).
+"""Binds the identifiers that a client chooses to its authenticated user (invariant 59).
 
 A user who learns another user's request id or reservation id therefore gains nothing from it. Only the node
 that has authenticated the caller does this. It forwards the bound request.

@@ -3,7 +3,7 @@
 The decision depends only on replicated state, so all replicas agree. Reads use the same class for pending
 writes, so a tentative value is the one that would be applied if no other write came first.
 
-Invariants, in whichever order the writes reach the log (invariant 11):
+Invariants, in whichever order the writes reach the log (invariants 11 and 46):
 
 - A write never loses to a write that it has seen, and is never overwritten by one.
 - A write never overwrites a strong write that it has not seen.

@@ -69,7 +69,7 @@ def has_lost_entry(r: Raft, lead: ShardHeartbeat) -> bool:
 
     Only a committed entry counts. No leader truncates it and every snapshot keeps or covers it, so the proof
     holds however late the heartbeat is. Code that discards such an entry on purpose must first raise
-    `Raft.floor` durably, as the removal of a replica does (invariant 22).
+    `Raft.floor` durably, as the removal of a replica does (invariant 52).
     """
     index = min(lead.commit, lead.match)
     term = lead.acknowledged_term

@@ -7,7 +7,7 @@ Invariants:
 - Every remaining waiter waits for a lock holder, an older waiter, or a waiter that was just woken. Each of
   those eventually releases its locks.
 
-The conflicts between two waiters are found once, when the later one arrives (invariant 15).
+The conflicts between two waiters are found once, when the later one arrives (invariant 48).
 """
 
 from __future__ import annotations

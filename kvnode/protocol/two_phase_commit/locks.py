@@ -14,7 +14,7 @@ therefore come between the vote and the resolution (invariant 32).
 A deletion in steps locks its whole keyspace exclusively, under a name that is older than every transaction
 (invariant 36). Transactions that have read other keys of the keyspace before keep their locks.
 
-No check compares every wanted lock with every held one, and the work that remains is counted (invariant 15).
+No check compares every wanted lock with every held one, and the work that remains is counted (invariant 48).
 """
 
 from __future__ import annotations

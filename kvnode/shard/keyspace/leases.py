@@ -72,7 +72,7 @@ def check_migrated_lease(expiry: Expiry, lease: int, request: KeyspaceRequest) -
     """Raise `PermissionDenied` if a lease is migrated and has a key that the caller may not write.
 
     The caller could otherwise keep another user's keys alive, or attach a key that keeps that user from using
-    the lease (invariant 27). Return the number of index lookups.
+    the lease (invariant 59). Return the number of index lookups.
     """
     if lease >> OWNER_SHIFT != MIGRATED_OWNER:
         return 0

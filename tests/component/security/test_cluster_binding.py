@@ -1,4 +1,4 @@
-"""Tests that clusters under one shared root CA reject each other's certificates (invariant 27)."""
+"""Tests that clusters under one shared root CA reject each other's certificates (invariant 57)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Workload in which an authenticated user attacks other users (invariants 11, 12, 15 and 27).
+"""Workload in which an authenticated user attacks other users (invariants 11, 12, 15 and 59).
 
 The attacker may write only its own keys, but knows every id that its victim uses. It replays request ids and
 reservation ids, floods the stored results with large pops, and sends requests at the limits.

@@ -1,4 +1,4 @@
-"""Workload that revokes access tokens under faults while clients are using them (invariant 27).
+"""Workload that revokes access tokens under faults while clients are using them (invariant 58).
 
 After a revocation, the admin writes a secret. The revoked token must not read the secret through a node that
 has the new access rules, nor with a strong read through a node that has missed them.

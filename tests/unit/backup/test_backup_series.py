@@ -1,4 +1,4 @@
-"""Tests the retention of backups (invariant 26), the choice of the newest one, and their encryption."""
+"""Tests the retention of backups (invariant 56), the choice of the newest one, and their encryption."""
 
 from __future__ import annotations
 

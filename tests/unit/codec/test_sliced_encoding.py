@@ -1,4 +1,4 @@
-"""Tests that a large response is serialized in bounded slices (invariant 15)."""
+"""Tests that a large response is serialized in bounded slices (invariant 48)."""
 
 from __future__ import annotations
 

@@ -475,7 +475,7 @@ async def test_lowest_prepare_index_is_that_of_the_first_conflicting_writer(
     assert harness.local.locks.lowest_prepare_index(harness.replica, wanted) == first.index
 
 
-# ---- work (invariant 15) ----
+# ---- work (invariant 48) ----
 
 
 @simulated

@@ -134,7 +134,7 @@ async def test_empty_nodes_wait_while_a_peer_is_unreachable(hosts: Hosts) -> Non
 
 @on_hosts
 async def test_empty_nodes_do_not_bootstrap_if_a_peer_knows_the_cluster(hosts: Hosts) -> None:
-    """Two nodes that lost their disks form a majority, but must not decide anything (invariant 22)."""
+    """Two nodes that lost their disks form a majority, but must not decide anything (invariant 51)."""
     before = bootstrap_map(make_config("n1"))
     for member in before.members[:2]:
         member.uid = "lost"

@@ -321,7 +321,7 @@ async def test_duplicate_of_a_running_call_is_not_started() -> None:
     assert pair.peer.started == [b"1"]
 
 
-# ---- access rules (invariant 27) ----
+# ---- access rules (invariant 58) ----
 
 GET = GetRequest(key=b"k").encode()
 PUT = PutRequest(key=b"k").encode() + PutRequest(value=b"v").encode()

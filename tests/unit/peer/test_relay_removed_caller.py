@@ -1,4 +1,4 @@
-"""Tests the relayed calls that are in flight when their caller is removed from the cluster (invariant 27)."""
+"""Tests the relayed calls that are in flight when their caller is removed from the cluster (invariant 58)."""
 
 from __future__ import annotations
 

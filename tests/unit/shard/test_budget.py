@@ -1,4 +1,4 @@
-"""Tests that every kind of entry stays within its work and its space (invariants 15 and 31)."""
+"""Tests that every kind of entry stays within its work and its space (invariants 31 and 48)."""
 
 from __future__ import annotations
 

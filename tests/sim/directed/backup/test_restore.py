@@ -1,7 +1,7 @@
 """Tests restoring a backup into a new cluster.
 
 The restored cluster never accepts the lost cluster's tokens or ids as its own, and never widens access
-(invariants 25 and 27).
+(invariants 25 and 54).
 """
 
 from __future__ import annotations

@@ -369,7 +369,7 @@ def test_backup_contains_the_whole_deletion(steps: Steps, take: Any, call: Any) 
 
 
 def test_forced_cluster_blocks_no_more_writes_than_one_entry_may_apply(steps: Steps) -> None:
-    """The recovery sequences all writes up to a gap, although the deletion has locked them (invariant 15)."""
+    """The recovery sequences all writes up to a gap, although the deletion has locked them (invariant 48)."""
 
     async def test(cluster: SimulatedCluster, kv: AsyncClient) -> None:
         etcd = await filled(cluster)

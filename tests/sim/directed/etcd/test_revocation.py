@@ -1,4 +1,4 @@
-"""Tests that a response which waits on the node is not sent after a revocation (invariant 27)."""
+"""Tests that a response which waits on the node is not sent after a revocation (invariant 58)."""
 
 from __future__ import annotations
 

@@ -178,7 +178,7 @@ async def test_cluster_that_ignores_new_lease_grants_nothing_and_keeps_no_key(
 async def test_holder_counts_its_ttl_from_before_the_first_attempt(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The retry returns a lease that is already three seconds old (invariant 28)."""
+    """The retry returns a lease that is already three seconds old (invariant 61)."""
 
     async def retry_late(send: Any) -> Any:
         await send()
@@ -349,7 +349,7 @@ async def test_request_id_is_stored_for_as_long_as_its_lease_exists(
 async def test_lease_of_an_evicted_result_is_named_only_to_its_user(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Every node names it, whether it leads the shard or forwards the request (invariant 27)."""
+    """Every node names it, whether it leads the shard or forwards the request (invariant 59)."""
     request = kv_pb2.TxnRequest(then=[put(lease_ttl_ms=60_000)], request=await request_id(cluster))
     owner, guest = await add_users(cluster, write=[b"{a}"])
     lease = (await cluster.stub("n1").Txn(request, **owner)).results[0].put.lease

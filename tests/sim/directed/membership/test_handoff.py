@@ -154,7 +154,7 @@ async def test_handoff_ends_if_the_only_peer_is_the_origin_of_a_write(
 @pytest.mark.interpreted
 @on_simulated_cluster()
 async def test_removal_reads_a_backlog_in_steps(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-    """Reading a full backlog at once would stall the node for longer than an election (invariant 15)."""
+    """Reading a full backlog at once would stall the node for longer than an election (invariant 49)."""
     node = cluster.node("n3")
     cluster.cut_off("n3")
     for _ in range(50):

@@ -1,4 +1,4 @@
-"""Tests that a data directory is rejected exactly if there is proof that it is stale (invariant 22).
+"""Tests that a data directory is rejected exactly if there is proof that it is stale (invariant 52).
 
 The simulator reports a violation if it is an intact node that stops.
 """

@@ -27,7 +27,7 @@ from tests.sim.workloads.revocation import Admin
 async def test_node_that_has_not_switched_applies_a_revocation_but_does_not_confirm_it(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """It could not store the map, so it would forget the revocation in a restart (invariant 27)."""
+    """It could not store the map, so it would forget the revocation in a restart (invariant 58)."""
     admin = Admin(cluster)
     token = await admin.add_user("app", read=[b""], write=[b""])
     get = kv_pb2.GetRequest(key=KEYS[1], consistency=kv_pb2.CONSISTENCY_EVENTUAL)

@@ -1,4 +1,4 @@
-"""Tests nodes whose work takes time (invariant 15)."""
+"""Tests nodes whose work takes time (invariant 49)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests that expensive requests and entries take turns with the node's other work (invariant 15)."""
+"""Tests that expensive requests and entries take turns with the node's other work (invariant 48)."""
 
 from __future__ import annotations
 

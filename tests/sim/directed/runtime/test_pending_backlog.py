@@ -1,4 +1,4 @@
-"""Tests that a backlog of eventual writes takes bounded memory and event loop time (invariant 15)."""
+"""Tests that a backlog of eventual writes takes bounded memory and event loop time (invariants 15 and 48)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests that a user gains nothing from the identifiers of another user (invariants 11 and 27)."""
+"""Tests that a user gains nothing from the identifiers of another user (invariants 11 and 59)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests that a revocation reaches calls in flight and nodes that missed the change (invariant 27)."""
+"""Tests that a revocation reaches calls in flight and nodes that missed the change (invariant 58)."""
 
 from __future__ import annotations
 

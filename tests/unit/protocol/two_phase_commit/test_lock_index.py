@@ -1,4 +1,4 @@
-"""Compares the checks of locks with a comparison of all pairs, and bounds their work (invariant 15)."""
+"""Compares the checks of locks with a comparison of all pairs, and bounds their work (invariant 48)."""
 
 from __future__ import annotations
 
