@@ -538,7 +538,8 @@ class Tracing(Section):
     """The URL of the collector that receives spans. If it is empty, OTEL_EXPORTER_OTLP_ENDPOINT applies.
 
     A URL such as "http://host:4317" selects OTLP/gRPC. A URL with a path or with port 4318, such as
-    "https://host/v1/traces", selects OTLP/HTTP.
+    "https://host/v1/traces", selects OTLP/HTTP. The systemd unit blocks public addresses unless a drop-in
+    lists them in `IPAddressAllow=`.
     """
     otlp_headers: Headers = SecretStr("")
     """Headers to send with each export, such as "authorization=Bearer 123,tenant=orders".
