@@ -53,12 +53,13 @@ fmt: setup ## Format the code and sort its imports.
 	$(BIN)/ruff check --quiet --fix-only .
 	$(BIN)/ruff format .
 
-generate: setup ## Regenerate the protobuf code, the blocking client, the dashboard and the tables in docs/.
+generate: setup ## Regenerate the protobuf code, the blocking client, the dashboard and the references in docs/.
 	$(BIN)/python tools/proto.py generate
 	$(BIN)/python tools/codec.py generate
 	$(BIN)/python tools/unasync.py
 	$(BIN)/python tools/dashboard.py
 	$(BIN)/python tools/doc_tables.py
+	$(BIN)/python -m tools.reference
 
 sim: setup ## Simulate SEEDS (50) new seeds in SCENARIO (all). MINUTES=60 compiles the simulator for a long run.
 	$(BIN)/python -m $(if $(SIM_LIMITS),tests.sim.compiled $(SIM_LIMITS) --keep-going --crash-points,tests.sim.run --seeds $(SEEDS)) \

@@ -80,8 +80,8 @@ nav:
       - Metrics: metrics.md
       - gRPC API: reference/grpc.md
       - Python SDK:
-          - Client for asyncio: reference/sdk/asyncio.md
           - Blocking client: reference/sdk/blocking.md
+          - Client for asyncio: reference/sdk/asyncio.md
           - Types and helpers: reference/sdk/types.md
           - Exceptions: reference/sdk/exceptions.md
   - Internals:
@@ -145,7 +145,6 @@ extra:
     - assets/npm/iframe-worker.js # Without a local copy, the offline plugin loads this script from a CDN.
 
 markdown_extensions:
-  - attr_list
   - sane_lists
   - tables
   - pymdownx.highlight
@@ -162,24 +161,3 @@ markdown_extensions:
 plugins:
   - search
   - offline # The site, with its search, also works when it is opened as a file.
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [client]
-          options:
-            extensions: [tools/docs_site/docstrings.py]
-            filters: ["!^_"]
-            inherited_members: true
-            line_length: 80
-            members_order: source
-            preload_modules: [kvcommon]
-            separate_signature: true
-            show_bases: false
-            show_if_no_docstring: true
-            show_root_full_path: false
-            show_root_heading: true
-            show_signature_annotations: true
-            show_source: false
-            show_symbol_type_heading: true
-            signature_crossrefs: true
-            docstring_section_style: list

@@ -90,7 +90,7 @@ def check_generated() -> int:
 
 def check_style() -> int:
     """Lint the protos, compare them with their previous version in git, and return the exit code."""
-    buf, error = install_buf()
+    buf, error = _install_buf()
     if error:
         return _skip("lint and breaking changes", error)
     failed = subprocess.run([buf, "lint", "protos"], cwd=ROOT).returncode
@@ -144,7 +144,7 @@ def _generated(root: Path) -> dict[str, bytes]:
     }
 
 
-def install_buf() -> tuple[Path, str]:
+def _install_buf() -> tuple[Path, str]:
     """Install buf if necessary. Return its path and an error message, which is empty if buf is usable."""
     home = ENVIRONMENT / BUF.replace("/", "-")
     buf = home / "node_modules" / ".bin" / "buf"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from pathlib import Path
 
@@ -46,6 +47,7 @@ def test_missing_path_is_found_in_each_notation(path: str) -> None:
     assert missing_paths(f"See `{path}`, `lint/test_*.py`, `test_docs.py` and tests/sim/.") == [path]
 
 
+@functools.cache
 def anchors_of(page: Path) -> set[str]:
     """Return the anchors that GitHub generates for the headings of a page."""
     headings = re.findall(r"^#+ (.*)$", page.read_text(encoding="utf-8"), re.MULTILINE)

@@ -11,22 +11,15 @@ STRUCTURE = (*HEADINGS, "ul", "ol", "li", "table", "tr", "td", "pre", "blockquot
 
 
 class Outline(HTMLParser):
-    """The words of a page between its structural tags, and the text below each heading."""
+    """The words of a page between its structural tags."""
 
     def __init__(self, html: str) -> None:
         super().__init__()
         self._parts: list[str] = []
-        self._heading = ""
-        self.sections = {"": ""}
-        """The text from each heading to the next one, by the heading's anchor."""
         self.feed(re.sub(r'<a class="headerlink".*?</a>', "", html))
         self.words = "".join(self._parts).split()
-        self.sections = {anchor: " ".join(text.split()) for anchor, text in self.sections.items()}
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        if tag in HEADINGS:
-            self._heading = dict(attrs).get("id") or ""
-            self.sections[self._heading] = ""
         if tag in STRUCTURE:
             self._parts.append(f" <{tag}> ")
         elif tag in ("p", "br"):
@@ -38,7 +31,6 @@ class Outline(HTMLParser):
 
     def handle_data(self, data: str) -> None:
         self._parts.append(data)
-        self.sections[self._heading] += data
 
 
 def outline_of(page: Path) -> Outline:

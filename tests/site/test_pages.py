@@ -20,7 +20,7 @@ from tools.docs_site import dialect, pages
 def test_each_page_has_the_structure_and_text_that_it_has_on_github(site: Path) -> None:
     differences = []
     for source in (*pages.DOCS.rglob("*.md"), *(ROOT / name for name in pages.PROJECT_PAGES)):
-        if source.is_dir() or source.is_relative_to(pages.DOCS / "reference"):
+        if source.is_dir():
             continue
         expected = Outline(dialect.GITHUB.render(source.read_text(encoding="utf-8"))).words
         actual = outline_of((site / pages.site_path(source)).with_suffix(".html")).words
@@ -60,13 +60,13 @@ def test_linked_source_file_becomes_a_page(site: Path) -> None:
     assert "site_name:" in outline_of(site / "repository/mkdocs.yml.html").words
 
 
-def test_link_to_a_missing_file_fails_the_build() -> None:
-    class Broken(dict[str, str]):
-        def __missing__(self, section: str) -> str:
-            return "[a link](absent.py)"
-
+def test_link_to_a_missing_file_fails_the_build(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "page.md").write_text("[a link](absent.py)")
+    monkeypatch.setattr(pages, "ROOT", tmp_path)
+    monkeypatch.setattr(pages, "DOCS", tmp_path)
+    monkeypatch.setattr(pages, "PROJECT_PAGES", ())
     with pytest.raises(pages.SiteError, match=r"links to absent\.py"):
-        pages.collect(Broken())
+        pages.collect()
 
 
 @pytest.mark.parametrize(("anchor", "is_valid"), [("the-first-step--a_b", True), ("absent", False)])

@@ -3,7 +3,7 @@
     python -m tools.docs_site build
     python -m tools.docs_site serve
 
-The first run downloads the site's scripts and buf with npm. The site itself needs no network.
+The first run downloads the site's scripts with npm. The site itself needs no network.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pathlib import Path
 
 import yaml
 
-from tools.docs_site import pages, references
+from tools.docs_site import pages
 from tools.docs_site.pages import DOCS, ROOT, SiteError
 
 CONFIG = ROOT / "mkdocs.yml"
@@ -47,9 +47,9 @@ def npm_file(package: str, version: str, path: str) -> bytes:
         return files.extractfile(f"package/{path}").read()
 
 
-def stage(generated: Mapping[str, str], scripts: Mapping[str, bytes]) -> None:
+def stage(scripts: Mapping[str, bytes]) -> None:
     """Update `SOURCE`. Unchanged files are not written, so that a preview rebuilds only what has changed."""
-    files = pages.collect(generated)
+    files = pages.collect()
     pages.check_navigation(yaml.load(CONFIG.read_text(encoding="utf-8"), yaml.BaseLoader)["nav"], files)
     wanted = {SOURCE / name: content for name, content in {**files, **scripts}.items()}
     for path in list(SOURCE.rglob("*")):
@@ -61,7 +61,7 @@ def stage(generated: Mapping[str, str], scripts: Mapping[str, bytes]) -> None:
             path.write_bytes(content)
 
 
-def serve(generated: Mapping[str, str], scripts: Mapping[str, bytes]) -> int:
+def serve(scripts: Mapping[str, bytes]) -> int:
     """Run the preview server until Ctrl-C, and stage the pages again whenever one of them changes."""
     staged = _modification_times()
     with subprocess.Popen([*ZENSICAL, "serve"], cwd=ROOT) as server:
@@ -71,7 +71,7 @@ def serve(generated: Mapping[str, str], scripts: Mapping[str, bytes]) -> int:
                 try:
                     if (current := _modification_times()) != staged:
                         staged = current
-                        stage(generated, scripts)
+                        stage(scripts)
                 except (SiteError, FileNotFoundError) as error:  # Editors replace files while they save.
                     print(f"docs: {error}", file=sys.stderr)
         except KeyboardInterrupt:
@@ -92,13 +92,12 @@ def main(arguments: list[str]) -> int:
         return 2
     try:
         scripts = {name: npm_file(*origin) for name, origin in SCRIPTS.items()}
-        generated = references.generate()
-        stage(generated, scripts)
+        stage(scripts)
     except SiteError as error:
         print(f"docs: {error}", file=sys.stderr)
         return 1
     if arguments == ["serve"]:
-        return serve(generated, scripts)
+        return serve(scripts)
     return subprocess.run([*ZENSICAL, "build", "--clean"], cwd=ROOT).returncode
 
 

@@ -7,7 +7,6 @@ page below repository/, and each linked directory becomes a list of its files.
 from __future__ import annotations
 
 import posixpath
-import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -21,8 +20,6 @@ DOCS = ROOT / "docs"
 PROJECT_PAGES = ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "tests/README.md", "docs/adr")
 """The paths that the navigation lists in addition to the files in docs/."""
 MERMAID = "assets/npm/mermaid.js"
-MARKER = re.compile(r"^\*`make docs` generates the \[(.+?)\]\(\S+\) here\.\*$", re.MULTILINE)
-"""Matches the line that stands for a generated section. On a code host, it links to the section's source."""
 _NOT_SEARCHED = "---\nsearch:\n  exclude: true\n---\n\n"
 
 
@@ -43,8 +40,8 @@ def site_path(path: Path) -> str:
     return f"repository/{name}" if path.suffix == ".md" else f"repository/{name}.md"
 
 
-def collect(generated: Mapping[str, str]) -> dict[str, bytes]:
-    """Return the site's source files by path. `generated` has the Markdown of each generated section."""
+def collect() -> dict[str, bytes]:
+    """Return the site's source files by path."""
     waiting = [path for path in DOCS.rglob("*") if path.is_file()] + [ROOT / name for name in PROJECT_PAGES]
     files: dict[str, bytes] = {}
     while waiting:
@@ -59,13 +56,13 @@ def collect(generated: Mapping[str, str]) -> dict[str, bytes]:
         elif path.is_file() and path.suffix != ".md":
             files[name] = _source_page(path).encode()
         else:
-            text, linked = _page(path, generated)
+            text, linked = _page(path)
             files[name] = text.encode()
             waiting += linked
     return files
 
 
-def _page(path: Path, generated: Mapping[str, str]) -> tuple[str, list[Path]]:
+def _page(path: Path) -> tuple[str, list[Path]]:
     """Return the page for a Markdown file or a directory, and the paths that it links to."""
     directory = path if path.is_dir() else path.parent
     here = posixpath.dirname(site_path(path)) or "."
@@ -82,7 +79,7 @@ def _page(path: Path, generated: Mapping[str, str]) -> tuple[str, list[Path]]:
         return url._replace(path=posixpath.relpath(site_path(target), here)).geturl()
 
     text = _listing(path) if path.is_dir() else path.read_text(encoding="utf-8")
-    text = dialect.convert(MARKER.sub(lambda marker: generated[marker[1]], text), rewrite_link)
+    text = dialect.convert(text, rewrite_link)
     if "```mermaid" in text:
         # The theme loads Mermaid from a CDN unless the page has loaded it.
         text += f'\n<script src="{posixpath.relpath(MERMAID, here)}"></script>\n'

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import json
 from pathlib import Path
 from typing import Literal, get_args, get_origin
@@ -12,9 +11,9 @@ from pydantic.fields import FieldInfo
 
 from kvnode.config.fields import GIB, KIB, MIB
 from kvnode.config.settings import Config
-from kvnode.config.sources import ENVIRONMENT_DELIMITER, ENVIRONMENT_PREFIX
 from kvnode.process.reload import RELOADABLE
-from tools.docs_site.references.text import attribute_docstrings, blocks, prose
+from tools.reference.source import of_class
+from tools.reference.text import blocks, paragraphs, wrap
 
 TYPES = {
     bool: "boolean",
@@ -42,35 +41,28 @@ def sections() -> str:
     parts = []
     for section, section_field in Config.model_fields.items():
         model = section_field.annotation
-        descriptions = attribute_docstrings(model)
-        parts += [f"## {section}", prose(inspect.getdoc(model))]
-        parts += [
-            _setting(section, name, field, descriptions[name]) for name, field in model.model_fields.items()
-        ]
+        definition = of_class(model)
+        members = definition.members()
+        parts += [f"## {section}", paragraphs(definition.docstring)]
+        for name, field in model.model_fields.items():
+            path = f"{section}.{name}"
+            parts += [f"### {path}", paragraphs(members[name].docstring), _facts(path, field)]
     return blocks(*parts)
 
 
-def _setting(section: str, name: str, field: FieldInfo, description: str) -> str:
-    path = f"{section}.{name}"
-    stem = name.removesuffix("_min").removesuffix("_max")
+def _facts(path: str, field: FieldInfo) -> str:
+    stem = path.removesuffix("_min").removesuffix("_max")
     unit = next((unit for suffix, unit in UNITS.items() if stem.endswith(suffix)), "")
-    variable = f"{ENVIRONMENT_PREFIX}{section}{ENVIRONMENT_DELIMITER}{name}".upper()
-    flag = f"--{path}"
-    if get_origin(field.annotation) is dict:
-        variable += f"{ENVIRONMENT_DELIMITER}NAME"
-        flag += ".NAME"
-    reloadable = "yes" if path in RELOADABLE else "no"
-    if section == "security":
+    reloadable = "yes" if path in RELOADABLE else ""
+    if path.startswith("security."):
         reloadable = "yes, unless `node.transport` is grpcio"
-    facts = [
-        {"Type": _type(field, unit), "Unit": unit},
-        {"Default": _default(field, unit), "Reloadable": reloadable},
-        {"Variable": f"`{variable}`", "Flag": f"`{flag}`"},
-    ]
-    lines = [" · ".join(f"**{label}:** {text}" for label, text in line.items() if text) for line in facts]
-    return blocks(
-        f'### {path} {{#{path} data-toc-label="{name}"}}', prose(description), "> " + "<br>".join(lines)
-    )
+    facts = {
+        "Default": _default(field, unit),
+        "Unit": unit,
+        "Type": _type(field, unit),
+        "Reloadable": reloadable,
+    }
+    return wrap(" ".join(f"{label}: {text}." for label, text in facts.items() if text))
 
 
 def _type(field: FieldInfo, unit: str) -> str:
