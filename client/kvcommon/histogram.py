@@ -2,7 +2,7 @@
 
 The buckets are log-linear as in HdrHistogram, 32 for each power of two, so a percentile is off by at most
 1/32. `kvapi.v1.Histogram` uses the same buckets. The HdrHistogram package is slower (ADR 10), so only
-`kvctl bench` uses it, for its file formats.
+`kvctl bench --hdr` uses it, for its file format.
 """
 
 from __future__ import annotations

@@ -7,13 +7,17 @@ a tag, which the writer in the hdrhistogram package does not support.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from array import array
+from collections import Counter
 from datetime import UTC, datetime
 from pathlib import Path
 
-from kvctl.bench.latency import Latency
+from kvctl.formats.hdr import Histogram
 
 VERSION = "1.3"
+NS_MIN = 1_000
+NS_MAX = 24 * 3_600 * 10**9
+SIGNIFICANT_DIGITS = 3
 
 
 class HdrLog:
@@ -23,6 +27,7 @@ class HdrLog:
         """Create or truncate the file and write the title. Raise OSError if that fails."""
         self._file = path.open("w", encoding="utf-8", buffering=1)
         self._file.write(f"#[{title}]\n#[Histogram log format version {VERSION}]\n")
+        self._intervals: dict[int, dict[str, Histogram]] = {}
 
     def begin(self, at_unix_s: float) -> None:
         """Write the start time of the measurement and the column headings."""
@@ -33,12 +38,20 @@ class HdrLog:
             '"StartTimestamp","Interval_Length","Interval_Max","Interval_Compressed_Histogram"\n'
         )
 
-    def write(self, start_s: float, length_s: float, by_tag: Mapping[str, Latency]) -> None:
-        """Write the histograms of the interval that starts `start_s` seconds into the measurement."""
-        for tag, latency in by_tag.items():
-            max_ms = latency.histogram.get_max_value() / 1e6
+    def record(self, interval: int, tag: str, microseconds: array[int]) -> None:
+        """Add latencies to an interval that has not been written yet."""
+        by_tag = self._intervals.setdefault(interval, {})
+        if tag not in by_tag:
+            by_tag[tag] = Histogram(NS_MIN, NS_MAX, SIGNIFICANT_DIGITS)
+        for value, times in Counter(microseconds).items():
+            by_tag[tag].record_value(min(NS_MAX, value * 1_000), times)
+
+    def write(self, interval: int, start_s: float, length_s: float) -> None:
+        """Write the histograms of an interval, which starts `start_s` seconds into the measurement."""
+        for tag, histogram in self._intervals.pop(interval, {}).items():
+            max_ms = histogram.get_max_value() / 1e6
             self._file.write(
-                f"Tag={tag},{start_s:.3f},{length_s:.3f},{max_ms:.3f},{latency.histogram.encode().decode()}\n"
+                f"Tag={tag},{start_s:.3f},{length_s:.3f},{max_ms:.3f},{histogram.encode().decode()}\n"
             )
 
     def close(self) -> None:

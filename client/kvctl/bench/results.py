@@ -10,13 +10,15 @@ import time
 from array import array
 from collections import Counter, deque
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from kvcommon.histogram import rank
-from kvctl.bench.hdr_log import HdrLog
 from kvctl.bench.latency import Latency, Summary
 from kvctl.bench.plan import KINDS, Plan
 from kvctl.bench.samples import Finished, Message, Sample, microseconds
+
+if TYPE_CHECKING:
+    from kvctl.bench.hdr_log import HdrLog
 
 OUTCOME_UNKNOWN = "OUTCOME_UNKNOWN"
 LIVE_S = 1.0
@@ -142,7 +144,7 @@ class Recorder:
             result.errors.update(kind_sample.errors)
             result.not_found += kind_sample.not_found
             result.service.record(microseconds(kind_sample.services_us))
-            interval.by_kind.setdefault(kind, Latency()).record(latencies)
+            self._record(number, kind, latencies)
             interval.succeeded_in_time += succeeded_in_time
             interval.errors += errors
             self._recent.append((time.monotonic(), latencies))
@@ -150,14 +152,20 @@ class Recorder:
         self._close_before(min(self._positions.values()))
 
     def _on_finished(self, process: int, finished: Finished) -> None:
-        last = self._intervals.setdefault(self._positions[process], _Interval())
+        last = self._positions[process]
+        self._intervals.setdefault(last, _Interval())
         for kind, data in finished.unstarted.items():
             waited = microseconds(data)
             self.kinds[kind].unstarted += len(waited)
-            last.by_kind.setdefault(kind, Latency()).record(waited)
+            self._record(last, kind, waited)
         self.finished.append(finished)
         del self._positions[process]
         self._close_before(min(self._positions.values(), default=max(self._intervals) + 1))
+
+    def _record(self, number: int, kind: str, latencies: array[int]) -> None:
+        self._intervals[number].by_kind.setdefault(kind, Latency()).record(latencies)
+        if self._hdr_log is not None:
+            self._hdr_log.record(number, kind, latencies)
 
     def _interval(self, number: int) -> int:
         """Clamp an interval number, so that operations that complete after the end count in the last one."""
@@ -174,7 +182,7 @@ class Recorder:
             if not self._positions:  # --operations or Ctrl-C may have shortened the last interval.
                 length_s = max(1e-3, min(length_s, self.measured_s - start_s))
             if self._hdr_log is not None:
-                self._hdr_log.write(start_s, length_s, interval.by_kind)
+                self._hdr_log.write(closed, start_s, length_s)
             total = Latency()
             for kind, latency in interval.by_kind.items():
                 total.add(latency)

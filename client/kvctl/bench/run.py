@@ -9,10 +9,10 @@ import time
 from collections.abc import Iterator
 from contextlib import closing, nullcontext
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from kvctl.bench.display import Display
 from kvctl.bench.format import plan_text
-from kvctl.bench.hdr_log import HdrLog
 from kvctl.bench.plan import Plan
 from kvctl.bench.processes import BEGIN_IN_S, Processes
 from kvctl.bench.report import Report
@@ -21,6 +21,9 @@ from kvctl.bench.samples import Message, Progress
 from kvctl.cli.errors import CliError
 from kvctl.cli.format import count_text
 from kvctl.remote.connection_errors import CONNECTION_FAILURE_REASONS, unreachable_error
+
+if TYPE_CHECKING:
+    from kvctl.bench.hdr_log import HdrLog
 
 
 def run(plan: Plan, hdr: Path | None) -> Iterator[Report]:
@@ -53,6 +56,8 @@ def run(plan: Plan, hdr: Path | None) -> Iterator[Report]:
 def _hdr_log(plan: Plan, path: Path | None) -> closing[HdrLog] | nullcontext[None]:
     if path is None or not plan.measures:
         return nullcontext()
+    from kvctl.bench.hdr_log import HdrLog  # The package hdrhistogram is missing on some platforms.
+
     return closing(HdrLog(path, f"Latencies of kvctl bench: {plan_text(plan)}"))
 
 

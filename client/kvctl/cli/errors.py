@@ -254,7 +254,7 @@ def not_installed(error: ModuleNotFoundError) -> CliError | None:
         return None
     if package == "hdrh":  # The package is a dependency only on the platforms for which it has wheels.
         return usage(
-            "kvctl bench needs the package hdrhistogram, which is not installed",
+            "kvctl bench --hdr needs the package hdrhistogram, which is not installed",
             "with a C compiler, run: pip install hdrhistogram",
         )
     advice = 'in a clone of the kvnode repository, run: pip install "./client[cli]"'

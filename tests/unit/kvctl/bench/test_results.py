@@ -12,9 +12,10 @@ import pytest
 from hdrh.histogram import HdrHistogram
 from hdrh.log import HistogramLogReader
 
+from kvcommon.histogram import VALUE_US_MAX
 from kvctl.bench.format import duration_ms_text, ms_text, rate_text, round_rate, seconds_text, sparkline
-from kvctl.bench.hdr_log import HdrLog
-from kvctl.bench.latency import NS_MAX, NS_MIN, Latency
+from kvctl.bench.hdr_log import NS_MAX, NS_MIN, HdrLog
+from kvctl.bench.latency import Latency
 from kvctl.bench.report import Report
 from kvctl.bench.results import Recorder
 from kvctl.bench.samples import LATENCY_CODE, Finished, KindSample, Sample
@@ -55,10 +56,10 @@ def test_percentiles_of_few_samples_match_the_java_library() -> None:
     latency.record(array(LATENCY_CODE, [value_ms * 1_000 for value_ms in range(1, 61)]))
     found = latency.summary()
     assert found is not None
-    assert [found.p50, found.p95, found.p99, found.p99_9] == pytest.approx([30, 57, 60, 60], rel=2e-3)
+    assert [found.p50, found.p95, found.p99, found.p99_9] == pytest.approx([30, 57, 60, 60], rel=1 / 64)
 
 
-def test_merged_latencies_have_exact_extremes_and_three_digit_percentiles() -> None:
+def test_merged_latencies_have_exact_extremes_and_close_percentiles() -> None:
     halves = [Latency(), Latency()]
     for value_ms in range(1, 1_001):
         halves[value_ms % 2].record(array(LATENCY_CODE, [value_ms * 1_000]))
@@ -68,7 +69,7 @@ def test_merged_latencies_have_exact_extremes_and_three_digit_percentiles() -> N
     found = whole.summary()
     assert found is not None
     assert (found.min, found.max, found.average) == (1.0, 1_000.0, 500.5)
-    assert [found.p50, found.p95, found.p99, found.p99_9] == pytest.approx([500, 950, 990, 999], rel=2e-3)
+    assert [found.p50, found.p95, found.p99, found.p99_9] == pytest.approx([500, 950, 990, 999], rel=1 / 64)
     assert whole.count == 1_000
 
 
@@ -80,14 +81,12 @@ def test_empty_latency_has_no_summary() -> None:
     assert empty.summary() is None
 
 
-def test_latency_above_a_day_is_counted_and_keeps_its_maximum() -> None:
-    """The histogram clamps the value to one day, but the summary reports the real maximum."""
+def test_latency_above_the_range_of_the_histogram_is_counted() -> None:
     latency = Latency()
-    latency.record(array(LATENCY_CODE, [2 * 24 * 3_600 * 10**6]))
-    assert latency.histogram.get_total_count() == 1
+    latency.record(array(LATENCY_CODE, [2 * VALUE_US_MAX]))
     found = latency.summary()
     assert found is not None
-    assert found.max == pytest.approx(2 * 24 * 3_600e3)
+    assert (latency.count, found.max) == (1, VALUE_US_MAX / 1e3)
 
 
 def test_recorder_merges_workers_and_counts_successes_in_time() -> None:
