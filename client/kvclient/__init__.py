@@ -16,9 +16,6 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from opentelemetry.metrics import MeterProvider
-from opentelemetry.trace import TracerProvider
-
 from kvclient import errors, hashing
 from kvclient._requests import KEY_SIZE_BYTES_MAX, VALUE_SIZE_BYTES_MAX
 from kvclient.changes import Change, ChangeCause, ChangeKind, DeliveryLatency, Resync
@@ -82,6 +79,9 @@ from kvcommon import __version__
 from kvcommon.credentials import Credentials
 
 if TYPE_CHECKING:
+    from opentelemetry.metrics import MeterProvider
+    from opentelemetry.trace import TracerProvider
+
     from kvclient._async.batch import AsyncBatch
     from kvclient._async.client import AsyncClient
     from kvclient._async.election import AsyncElection

@@ -9,15 +9,17 @@ import functools
 import math
 import time
 from collections.abc import Mapping, Sequence
-
-from opentelemetry import metrics
-from opentelemetry.util.types import AttributeValue
+from typing import TYPE_CHECKING
 
 from kvclient._requests import BATCH, Call
-from kvclient._tracing import ServerAttributes, shared_consistency
+from kvclient._tracing import ServerAttributes, may_have_provider, shared_consistency
 from kvclient.errors import KvError
 from kvclient.types import Consistency
 from kvcommon.status import outcome_of
+
+if TYPE_CHECKING:
+    from opentelemetry.metrics import Histogram, MeterProvider
+    from opentelemetry.util.types import AttributeValue
 
 NAME = "db.client.operation.duration"
 DESCRIPTION = "Duration of database client operations."
@@ -30,9 +32,9 @@ PROVIDER_CHECK_INTERVAL_S = 0.1
 class DurationMetric:
     """Records the durations of one client's operations, including their queueing and retries."""
 
-    def __init__(self, meter_provider: metrics.MeterProvider | None = None) -> None:
+    def __init__(self, meter_provider: MeterProvider | None = None) -> None:
         self._provider = meter_provider
-        self._histogram: metrics.Histogram | None = None
+        self._histogram: Histogram | None = None
         self._idle_until = -math.inf
 
     def record(self, call: Call, error: BaseException | None) -> None:
@@ -49,8 +51,13 @@ class DurationMetric:
             attributes = _attributes(BATCH.name, shared_consistency(calls), "", *_outcome(error))
             histogram.record(time.monotonic() - started, attributes)
 
-    def _find_histogram(self) -> metrics.Histogram | None:
+    def _find_histogram(self) -> Histogram | None:
         if self._histogram is None:
+            if not (self._provider or may_have_provider("metrics", "OTEL_PYTHON_METER_PROVIDER")):
+                self._idle_until = time.monotonic() + PROVIDER_CHECK_INTERVAL_S
+                return None
+            from opentelemetry import metrics
+
             try:
                 provider = self._provider or metrics.get_meter_provider()
             except Exception:  # OTEL_PYTHON_METER_PROVIDER is unusable, which OpenTelemetry has logged.

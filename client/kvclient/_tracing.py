@@ -1,7 +1,8 @@
 """Creates the client's OpenTelemetry spans, and propagates W3C Trace Context to the nodes.
 
 Attribute names follow the semantic conventions for databases and RPC. Only the OpenTelemetry API is required,
-and without an SDK an operation costs one check.
+and without an SDK an operation costs one check. The API is slow to import, so the client imports it only if
+the application uses it.
 
 A traced operation is a CLIENT span. Its children are the stages of its attempts, which have no gaps:
 
@@ -24,13 +25,12 @@ import contextlib
 import functools
 import ipaddress
 import math
+import os
+import sys
 import time
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
-
-from opentelemetry import trace
-from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode, Tracer
-from opentelemetry.util.types import AttributeValue
+from typing import TYPE_CHECKING, Any
 
 from kvapi.v1 import kv_pb2
 from kvclient._requests import BATCH, Call, Method
@@ -38,8 +38,13 @@ from kvclient.errors import KvError
 from kvclient.types import Consistency
 from kvcommon.status import outcome_of
 
+if TYPE_CHECKING:
+    from opentelemetry.trace import Span, SpanContext, Tracer, TracerProvider
+    from opentelemetry.util.types import AttributeValue
+
+    Attributes = dict[str, AttributeValue]
+
 Metadata = tuple[tuple[str, str], ...]
-Attributes = dict[str, AttributeValue]
 
 PROVIDER_CHECK_INTERVAL = 64
 """The number of operations after which a client without a tracer provider checks for one again."""
@@ -56,6 +61,14 @@ QUEUE = "client.queue"
 CALL = "client.call"
 RESUME = "client.resume"
 BACKOFF = "client.backoff"
+
+
+def may_have_provider(api: str, variable: str) -> bool:
+    """Return False if the module `api` of OpenTelemetry has no global provider, without importing it.
+
+    An application sets a provider either through that module or through the environment variable.
+    """
+    return f"opentelemetry.{api}" in sys.modules or variable in os.environ
 
 
 class ServerAttributes:
@@ -79,7 +92,7 @@ class ServerAttributes:
 class Tracing:
     """Starts the spans of one client's operations."""
 
-    def __init__(self, tracer_provider: trace.TracerProvider | None = None) -> None:
+    def __init__(self, tracer_provider: TracerProvider | None = None) -> None:
         self._provider = tracer_provider
         self._cached_tracer: Tracer | None = None
         self._lookups = 0
@@ -109,6 +122,8 @@ class Tracing:
     def _record(
         self, tracer: Tracer, method: Method, consistency: Consistency | None, started: float
     ) -> OperationSpan | None:
+        from opentelemetry.trace import SpanKind
+
         if started > self._offset_until:
             self._offset_ns = _offset_ns()
             self._offset_until = started + OFFSET_S_MAX
@@ -128,7 +143,11 @@ class Tracing:
         """
         if self._cached_tracer is None:
             self._lookups += 1
-            if self._lookups % PROVIDER_CHECK_INTERVAL == 1:
+            if self._lookups % PROVIDER_CHECK_INTERVAL == 1 and (
+                self._provider or may_have_provider("trace", "OTEL_PYTHON_TRACER_PROVIDER")
+            ):
+                from opentelemetry import trace
+
                 try:
                     provider = self._provider or trace.get_tracer_provider()
                     if not isinstance(provider, (trace.ProxyTracerProvider, trace.NoOpTracerProvider)):
@@ -161,11 +180,13 @@ class OperationSpan:
     )
 
     def __init__(self, tracer: Tracer, span: Span, offset_ns: int, started: float) -> None:
+        from opentelemetry.trace import set_span_in_context
+
         self.span = span
         self.attributes: Attributes = {}
         """The attributes that the span gets when it ends."""
         self._tracer = tracer
-        self._context = trace.set_span_in_context(span)
+        self._context = set_span_in_context(span)
         self._offset_ns = offset_ns
         self._stage = ""
         self._at = self._attempt_at = started
@@ -236,22 +257,10 @@ class OperationSpan:
         self.span.set_attributes(self.attributes)
         self._close(self.span, self._at, error)
 
-    def start_child(
-        self,
-        name: str,
-        at: float,
-        attributes: Attributes,
-        kind: SpanKind = SpanKind.INTERNAL,
-        links: Sequence[Link] = (),
-    ) -> Span:
-        """Start a child of the operation's span at the monotonic time `at`."""
+    def start_child(self, name: str, at: float, attributes: Attributes, **options: Any) -> Span:
+        """Start a child of the operation's span at the monotonic time `at`, with `start_span`'s options."""
         return self._tracer.start_span(
-            name,
-            context=self._context,
-            kind=kind,
-            attributes=attributes,
-            links=links,
-            start_time=self.wall_ns(at),
+            name, context=self._context, attributes=attributes, start_time=self.wall_ns(at), **options
         )
 
     def wall_ns(self, at: float) -> int:
@@ -337,6 +346,10 @@ def start_rpc(calls: Sequence[Call], at: float, server: ServerAttributes) -> Rpc
 
 def metadata_of(span: Span | None) -> Metadata | None:
     """Return the W3C Trace Context of `span` or of the current span, or None if there is neither."""
+    if "opentelemetry.trace" not in sys.modules:  # No span can exist.
+        return None
+    from opentelemetry import trace
+
     span = span or trace.get_current_span()
     if span is trace.INVALID_SPAN or not (context := span.get_span_context()).is_valid:
         return None
@@ -371,11 +384,13 @@ def _start_batch(
     server: ServerAttributes,
 ) -> Span:
     """Start the span of a batch RPC as a child of its first traced operation, with links to all of them."""
+    from opentelemetry.trace import Link, SpanKind
+
     links = [Link(operation.span.get_span_context()) for operation in list(operations)[:LINKS_MAX]]
     attributes = {**_base_attributes(BATCH, None), "db.operation.batch.size": size, **server.peer}
     if len(operations) > LINKS_MAX:
         attributes["kvnode.batch.unlinked"] = len(operations) - LINKS_MAX
-    return first.start_child(BATCH.name, at, attributes, SpanKind.CLIENT, links)
+    return first.start_child(BATCH.name, at, attributes, kind=SpanKind.CLIENT, links=links)
 
 
 @functools.cache
@@ -394,10 +409,12 @@ def _base_attributes(method: Method, consistency: Consistency | None) -> Mapping
 
 def _end(span: Span, end_time: int, error: BaseException | None) -> None:
     if error is not None:
+        from opentelemetry.trace import Status, StatusCode
+
         span.set_attribute("error.type", outcome_of(error))
         span.set_status(Status(StatusCode.ERROR, str(error)))
     span.end(end_time)
 
 
-def _traceparent(context: trace.SpanContext) -> str:
+def _traceparent(context: SpanContext) -> str:
     return f"00-{context.trace_id:032x}-{context.span_id:016x}-{context.trace_flags & 0xFF:02x}"

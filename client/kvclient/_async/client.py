@@ -5,10 +5,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import AsyncIterator
-from typing import Literal
-
-from opentelemetry.metrics import MeterProvider
-from opentelemetry.trace import TracerProvider
+from typing import TYPE_CHECKING, Literal
 
 from kvclient._async.barrier import Party
 from kvclient._async.context import ClientContext
@@ -27,6 +24,10 @@ from kvclient._tracing import Tracing
 from kvclient.errors import ClientClosed
 from kvclient.types import Duration, KeyValue, LeaseStatus, Location, Statistics, StrOrBytes
 from kvclient.uri import ClusterUri
+
+if TYPE_CHECKING:
+    from opentelemetry.metrics import MeterProvider
+    from opentelemetry.trace import TracerProvider
 
 TTL_S_DEFAULT = 15.0
 

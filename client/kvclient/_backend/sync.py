@@ -21,7 +21,6 @@ from typing import Any
 import grpc
 
 from kvclient._backend.channels import OPTIONS, ChannelClosed, Options, not_iterable, usable_transport
-from kvclient._backend.uninstrumented import UninstrumentedChannel
 from kvclient._requests import invalid
 from kvclient._tracing import Metadata
 from kvclient.types import StrOrBytes
@@ -249,6 +248,8 @@ def open_channel(
     def open_with(current: Credentials) -> Any:
         open_inner = partial(blocking_channel, target, options, current, transport)
         if transport == "grpcio":
+            from kvclient._backend.uninstrumented import UninstrumentedChannel  # It imports OpenTelemetry.
+
             return _GrpcioChannel(lambda: UninstrumentedChannel(open_inner()), target)
         return open_inner()
 

@@ -6,10 +6,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Iterator
-from typing import Literal
-
-from opentelemetry.metrics import MeterProvider
-from opentelemetry.trace import TracerProvider
+from typing import TYPE_CHECKING, Literal
 
 from kvclient._lease_requests import LEASE_TTL_S, leases_call, revoke_call
 from kvclient._lock_options import checked_count, lock_options, queue_prefix
@@ -28,6 +25,10 @@ from kvclient._tracing import Tracing
 from kvclient.errors import ClientClosed
 from kvclient.types import Duration, KeyValue, LeaseStatus, Location, Statistics, StrOrBytes
 from kvclient.uri import ClusterUri
+
+if TYPE_CHECKING:
+    from opentelemetry.metrics import MeterProvider
+    from opentelemetry.trace import TracerProvider
 
 TTL_S_DEFAULT = 15.0
 

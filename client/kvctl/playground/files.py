@@ -7,12 +7,10 @@ concurrent kvctl processes cannot both start the same node.
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import re
 import shutil
-import tomllib
 import uuid
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -167,6 +165,8 @@ def parse_setting(text: str) -> tuple[str, Any]:
         )
     if not value.strip():
         return name, None
+    import tomllib  # Most commands load this module only to find the nodes' addresses.
+
     try:
         return name, tomllib.loads(f"value = {value}")["value"]
     except tomllib.TOMLDecodeError:
@@ -423,6 +423,8 @@ class PlaygroundFiles:
 
         An existing file is left alone if the generated text has not changed, which preserves manual edits.
         """
+        import hashlib
+
         node = record.nodes[name]
         node.etcd_address = (
             (node.etcd_address or next(etcd_addresses_for(record, name))) if record.etcd else ""
