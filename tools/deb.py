@@ -48,6 +48,11 @@ def package(version: str | None = None) -> Path:
     return next(wheels.cached("deb", INPUTS, build, f"{version} {_python_minor()}").iterdir())
 
 
+def requirements() -> list[str]:
+    """Return the dependencies of the package. DuckDB is the largest one, and only analyses traces."""
+    return [each for each in wheels.requirements("kvnode[backup]") if not each.startswith("duckdb")]
+
+
 def environment() -> Path:
     """Return the cached virtual environment that the package installs as `PREFIX`."""
     wheel = wheels.compiled_wheel("kvnode", PYTHON)
@@ -57,7 +62,7 @@ def environment() -> Path:
         wheels.run(os.path.realpath(PYTHON), "-m", "venv", "--without-pip", target)
         # Naming the wheel's directory instead of its path keeps that path out of the metadata.
         options = ("--no-compile", f"--constraint={wheels.CONSTRAINTS}")
-        wheels.run(*wheels.pip(target), "install", *options, *wheels.requirements("kvnode[backup]"))
+        wheels.run(*wheels.pip(target), "install", *options, *requirements())
         only_ours = ("--no-index", "--no-deps", f"--find-links={wheel.parent}")
         wheels.run(*wheels.pip(target), "install", *options, *only_ours, "kvnode")
         for script in (target / "bin").iterdir():

@@ -38,6 +38,10 @@ def test_every_module_has_bytecode(stage: Path) -> None:
     assert [file for file in sources if not any(file.parent.glob(f"__pycache__/{file.stem}.*.pyc"))] == []
 
 
+def test_environment_omits_duckdb(stage: Path) -> None:
+    assert not list(stage.glob("opt/kvnode/lib/*/site-packages/*duckdb*"))
+
+
 def test_environment_has_no_installer(stage: Path) -> None:
     """dpkg would not know about a package that pip added."""
     assert not list(stage.glob("opt/kvnode/lib/*/site-packages/pip"))

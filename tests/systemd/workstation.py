@@ -8,13 +8,14 @@ programs of the real machine, except for these stubs:
 - `scp FILE HOST:PATH` copies a file in the same way.
 - `make deb` copies the package that was built for all tests into dist/. A second call copies the same files
   with a higher version.
-- `kvctl` runs from the unpacked package.
+- `kvctl` runs from the unpacked package, except for `kvctl trace`, which needs DuckDB.
 """
 
 from __future__ import annotations
 
 import shlex
 import subprocess
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -52,6 +53,7 @@ cp "$package" dist
 ls dist/*.deb
 """
 _KVCTL = """#!/bin/bash
+[ "$1" != trace ] || exec @python@ -I -m kvctl "$@"
 exec @stage@/opt/kvnode/bin/python -I @stage@/opt/kvnode/bin/kvctl "$@"
 """
 _SESSION = """
@@ -80,6 +82,7 @@ class Workstation:
         self._network = network
         paths = {"hosts": directory / "hosts", "stage": stage, "state": directory / "state"}
         paths |= {"package": deb.package(), "upgrade": deb.package(f"{wheels.version()}+next")}
+        paths["python"] = Path(sys.executable)
         self._home = directory / "kvnode"
         programs = directory / "programs"
         for path in (self._home, programs, paths["hosts"]):

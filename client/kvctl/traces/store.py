@@ -66,8 +66,13 @@ class TraceStore:
     """A queryable collection of spans. Use it as a context manager to close the database."""
 
     def __init__(self) -> None:
-        import duckdb  # The import is slow, and the console's first page does not need it.
-
+        try:
+            import duckdb  # The import is slow, and the console's first page does not need it.
+        except ModuleNotFoundError:
+            raise usage(
+                "kvctl needs DuckDB to analyse traces, but it is not installed; the Debian package omits it",
+                'on your workstation, in a clone of the kvnode repository, run: pip install "./client[cli]"',
+            ) from None
         self._database = duckdb.connect(":memory:")
         for table, columns in _COLUMNS.items():
             key = ", primary key (trace_id, span_id)" if table == "spans" else ""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -277,3 +278,16 @@ def test_ids_of_synthetic_traces_are_hexadecimal() -> None:
     """The test helpers must produce ids in the same format as real nodes."""
     assert len(trace_id_of(7)) == len(TRACE) == 32
     assert int(trace_id_of(7), 16)
+
+
+@pytest.mark.parametrize("command", ["trace explain", "report", "ui"])
+def test_command_says_how_to_install_duckdb(
+    run: Run, command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The Debian package omits DuckDB."""
+    monkeypatch.setitem(sys.modules, "duckdb", None)
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "traces.jsonl").touch()
+    result = run(*command.split(), "traces.jsonl")
+    assert (result.code, "needs DuckDB" in result.err) == (2, True)
+    assert 'pip install "./client[cli]"' in result.err
