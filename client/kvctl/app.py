@@ -1,7 +1,7 @@
 """Defines the root `kvctl` command, which loads only the subcommand that is invoked.
 
-The root's help loads all subcommands. They import slow dependencies such as gRPC and the SDK lazily, so that
-help and shell completion stay fast.
+`--help-all` and shell completion load all subcommands. To keep both fast, the subcommands import slow
+dependencies such as gRPC and the SDK lazily.
 """
 
 from __future__ import annotations
@@ -67,6 +67,30 @@ COMMANDS = {
 }
 """The module in `kvctl.commands` of each top-level command, synonym and group, in the order of the help."""
 
+EVERYDAY_HELP = """\
+Usage: kvctl COMMAND [ARGS]...
+
+Read and write keys, and administer a kvnode cluster.
+
+  put KEY VALUE         Write a key.
+  get KEY               Read a key.
+  del KEY               Delete a key.
+  range PREFIX          List keys and their values.
+  watch PREFIX          Print changes as they happen.
+  lock NAME -- COMMAND  Run a command while holding a lock.
+
+  health                Find out what is wrong, and which command to run next.
+  status                Show each node's state, memory and disk usage.
+  ui                    Show the cluster in your browser.
+  backup PATH           Take a backup.
+  cluster up            Start a local cluster for experiments.
+
+Choose the cluster with --endpoints HOST:PORT, and get JSON with -o json.
+
+  kvctl COMMAND --help  Explain a command and its options.
+  kvctl --help-all      List all commands, common options and exit codes."""
+"""The text of `kvctl --help`, which must fit on a screen of 24 lines and 80 columns."""
+
 EPILOG = (
     "Exit codes: 0 ok, 1 not found, 2 usage, 3 compare failed, 4 unavailable or no leader, "
     "5 outcome unknown, "
@@ -108,6 +132,10 @@ class LazyProgram(Program):
         """Return the names of the commands without loading them."""
         return list(self.commands)
 
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        """Print the everyday commands. Like typer's own method, it leaves the formatter empty."""
+        print(EVERYDAY_HELP)
+
 
 program = typer.Typer(
     name="kvctl",
@@ -126,6 +154,16 @@ def show_version(requested: bool) -> None:
         raise SystemExit(0)
 
 
+def show_all_commands(context: typer.Context, requested: bool) -> None:
+    """Print typer's complete help and exit if --help-all was given."""
+    if requested and not context.resilient_parsing:
+        assert isinstance(context.command, Program)
+        formatter = context.make_formatter()
+        Program.format_help(context.command, context, formatter)
+        print(formatter.getvalue(), end="")  # It has the text if TYPER_USE_RICH is off.
+        raise SystemExit(0)
+
+
 @program.callback()
 def root(
     context: typer.Context,
@@ -138,6 +176,9 @@ def root(
     ] = None,
     version: Annotated[
         bool, typer.Option("--version", callback=show_version, is_eager=True, help="Show the version.")
+    ] = False,
+    help_all: Annotated[
+        bool, typer.Option("--help-all", callback=show_all_commands, is_eager=True, help="List all commands.")
     ] = False,
 ) -> None:
     """Read and write keys, and administer a kvnode cluster."""

@@ -10,12 +10,27 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import typer
 from typer.main import get_command
 
 from kvctl.app import program
+from kvctl.cli.parser import Command, GroupWithDefault
 
 PROGRAM = get_command(program)
 """The kvctl command, shared by all tests so that each subcommand is built only once."""
+
+
+def parse(command: Any, arguments: list[str], parent: Any = None) -> None:
+    """Parse the arguments without running the command, and raise the parser's errors."""
+    context = typer.Context(command, parent=parent)
+    if isinstance(command, Command):
+        arguments = command.escape_negative_numbers(arguments)
+    if isinstance(command, GroupWithDefault):
+        arguments = command.with_command(arguments)
+    _, rest, _ = command.make_parser(context).parse_args(list(arguments))
+    if getattr(command, "commands", None) and rest:
+        _, below, after = command.resolve_command(context, rest)
+        parse(below, after, context)
 
 
 @dataclass

@@ -37,7 +37,7 @@ KEYS = "Keys"
 CLUSTER = "Cluster"
 SECURITY = "Security"
 PLAYGROUND = "Playground"
-"""The titles of the panels in `kvctl --help`."""
+"""The titles of the panels in `kvctl --help-all`."""
 
 app = typer.Typer()
 """The top-level commands and groups of the modules imported so far. `kvctl.app` builds them on demand."""
@@ -70,10 +70,11 @@ EndpointsOption = Annotated[
 ]
 
 
-def _use_credentials(directory: Path | None) -> None:
+def _use_credentials(directory: Path | None) -> Path | None:
     """Export the directory to the environment, where all channels and child processes read it."""
     if directory is not None:
         os.environ["KVCLIENT_CREDENTIALS"] = str(directory.absolute())
+    return directory
 
 
 CredentialsOption = Annotated[

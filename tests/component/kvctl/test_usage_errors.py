@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 
 import pytest
 
 from kvctl.cli.parser import wants_json
 from kvctl.playground.files import ETCD_PORTS, etcd_addresses_for, new_record
 from tests.component.kvctl.admin_cluster import AdminCluster
-from tests.support.kvctl_runner import Run
+from tests.support.kvctl_runner import PROGRAM, Run, parse
 
 
 def test_mistyped_choice_lists_the_valid_ones(run: Run) -> None:
@@ -106,7 +107,24 @@ def test_command_aliases_work_but_are_hidden_from_help(run: Run, cluster: AdminC
     assert run("set", "k", "v").code == 0
     assert run("ls").out == run("range").out
     assert [run(word, "k").code for word in ("rm", "delete", "del")] == [0, 0, 0]
-    assert "delete" not in run("--help").out.split()
+    assert "delete" not in run("--help-all").out.split()
+
+
+@pytest.mark.parametrize("arguments", [(), ("--help",), ("-h",)])
+def test_help_fits_on_one_screen_and_says_how_to_list_all_commands(run: Run, arguments: tuple[str]) -> None:
+    lines = run(*arguments).out.splitlines()
+    assert len(lines) < 24  # The shell's prompt needs a line too.
+    assert max(map(len, lines)) <= 80
+    examples = [line.split("  ")[1].removeprefix("kvctl ") for line in lines if line.startswith("  ")]
+    assert {"put KEY VALUE", "health", "--help-all"} <= set(examples)
+    for example in examples:
+        parse(PROGRAM, example.replace("COMMAND --help", "--help").split())
+
+
+def test_complete_help_lists_every_command(run: Run) -> None:
+    listed = set(re.findall(r"^│ ([a-z-]+)  ", run("--help-all").out, re.MULTILINE))
+    assert listed >= {name for name, command in PROGRAM.commands.items() if not command.hidden}
+    assert "quarantine" in listed
 
 
 def test_unknown_command_names_the_nearest(run: Run) -> None:

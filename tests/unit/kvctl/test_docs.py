@@ -6,13 +6,10 @@ import re
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
-import typer
 
-from kvctl.cli.parser import Command, GroupWithDefault
-from tests.support.kvctl_runner import PROGRAM
+from tests.support.kvctl_runner import PROGRAM, parse
 from tests.support.source_files import ROOT
 
 COMMAND_LINE = re.compile(r"^(?: {4}|)(?:\$ )?(kvctl .*)$", re.MULTILINE)
@@ -29,19 +26,6 @@ def command_lines(page: Path) -> Iterator[list[str]]:
         except ValueError:
             continue  # The command continues on the next line.
         yield words[1:]
-
-
-def parse(command: Any, arguments: list[str], parent: Any = None) -> None:
-    """Parse the arguments without running the command, and raise the parser's errors."""
-    context = typer.Context(command, parent=parent)
-    if isinstance(command, Command):
-        arguments = command.escape_negative_numbers(arguments)
-    if isinstance(command, GroupWithDefault):
-        arguments = command.with_command(arguments)
-    _, rest, _ = command.make_parser(context).parse_args(list(arguments))
-    if getattr(command, "commands", None) and rest:
-        _, below, after = command.resolve_command(context, rest)
-        parse(below, after, context)
 
 
 PAGES = [
