@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvcommon.member_names import node_of
@@ -28,6 +30,14 @@ HEARD_WAIT_S = 1.0
 """The longest wait for evidence that a node which kvctl cannot reach still responds to its peers."""
 NOT_FROM_HERE = "unreachable from here"
 
+Findings = dict[str, str]
+"""Descriptions of problems or warnings, each with the command line to run next."""
+NODES = "kvctl node list"
+REPLICAS = "kvctl status --shards"
+SIZES = "kvctl status -o wide"
+RECENT_EVENTS = "kvctl events --since 1h"
+RECENT_LATENCY = "kvctl latency --since 15m"
+
 
 class Health(NamedTuple):
     """The result of a health check."""
@@ -48,6 +58,8 @@ class Health(NamedTuple):
     """The shards that have no leader."""
     slowness: Sequence[str] = ()
     """Those of the problems and warnings that report a slow node."""
+    next_steps: Mapping[str, str] = MappingProxyType({})
+    """The command line to run next, for each of the problems and warnings."""
 
     @property
     def is_confirmed(self) -> bool:
@@ -131,37 +143,57 @@ def _check_identity(
     return CliError(ExitCode.UNAVAILABLE, "NOT_A_MEMBER", message)
 
 
+def _node_argument(member: str) -> str:
+    return shlex.quote(node_of(member))
+
+
+def _ping(address: str) -> str:
+    """Return the command that explains why an address cannot be reached."""
+    return f"kvctl ping --endpoints {shlex.quote(address)}"
+
+
+def _step_after_failure(name: str, address: str, failure: CliError) -> str:
+    """Return the command to run for a member that has not reported its status."""
+    if failure.is_denial:
+        return "kvctl whoami"
+    if failure.reason == "NOT_A_MEMBER":
+        return NODES
+    return f"kvctl events --node {_node_argument(name)}" if failure.label == NO_ANSWER else _ping(address)
+
+
 def _address_problems(
     topology: cluster_pb2.TopologyResponse, responses: Mapping[str, cluster_pb2.StatusResponse | CliError]
-) -> list[str]:
+) -> Findings:
     """Describe the members whose address in the map is outdated, or that their peers cannot reach."""
-    problems = [
+    problems = {
         f"{member.name} advertises {member.advertised_address}, but the cluster map has {member.address}: "
-        "the map is updated once a peer reaches the new address and shard 0 has a leader"
+        "the map is updated once a peer reaches the new address and shard 0 has a leader": _ping(
+            member.advertised_address
+        )
         for member in topology.members
         if member.advertised_address
-    ]
+    }
     callers: dict[tuple[str, str], list[str]] = {}
     for name, status in successes(responses).items():
         for peer in sorted(status.unreachable_peers.items()):
             callers.setdefault(peer, []).append(name)
     for (name, address), names in callers.items():
-        problems.append(
+        problem = (
             f"{name} is running, but {', '.join(names)} cannot reach it at {address}: "
             "check its firewall, port mapping and node.advertise"
         )
+        problems[problem] = _ping(address)
     links = {
         (min(name, peer), max(name, peer))
         for name, status in successes(responses).items()
         for peer in status.broken_links
         if peer not in status.unreachable_peers
     }
-    problems.extend(
+    return problems | {
         f"the link between {one} and {other} is broken, so both avoid leading: "
-        "check the firewalls and routes between them"
+        "check the firewalls and routes between them": RECENT_EVENTS
         for one, other in sorted(links)
-    )
-    return problems
+    }
 
 
 class _Leader(NamedTuple):
@@ -186,21 +218,21 @@ def _leaders(statuses: Mapping[str, cluster_pb2.StatusResponse]) -> dict[int, _L
     return leaders
 
 
-def _member_warnings(members: Sequence[cluster_pb2.Member], heard: Collection[str]) -> list[str]:
+def _member_warnings(members: Sequence[cluster_pb2.Member], heard: Collection[str]) -> Findings:
     """Describe the members that only their peers can reach, and those that do not lead for now."""
-    warnings = []
+    warnings = {}
     if heard:
-        warnings.append(
+        warning = (
             f"{', '.join(heard)} {'is' if len(heard) == 1 else 'are'} {NOT_FROM_HERE}, but ACTIVE according "
             "to the other nodes; run kvctl where it can reach all advertised addresses to check disks and lag"
         )
+        warnings[warning] = "kvctl liveness"
     for member in members:
         if member.recently_degraded and not member.degraded:
-            warnings.append(f"{member.name} was degraded, and leads again once it has stayed well")
+            warnings[f"{member.name} was degraded, and leads again once it has stayed well"] = RECENT_EVENTS
         if member.cordoned:
-            warnings.append(
-                f"{member.name} is cordoned; to let it lead, run kvctl node uncordon {member.name}"
-            )
+            uncordon = f"kvctl node uncordon {_node_argument(member.name)}"
+            warnings[f"{member.name} is cordoned; to let it lead, run {uncordon}"] = uncordon
     return warnings
 
 
@@ -269,24 +301,26 @@ def _quarantine_warnings(statuses: Mapping[str, cluster_pb2.StatusResponse]) -> 
 
 def _state_problem(
     name: str, response: cluster_pb2.StatusResponse, state: str, leaders: Mapping[int, _Leader]
-) -> str:
-    """Describe the most serious reason why a node does not serve normally, or return an empty string."""
+) -> Findings:
+    """Describe the most serious reason why a node does not serve normally, if there is one."""
     if response.damaged_shards:
-        return f"{name} has corrupt rows in shard {numbers_text(response.damaged_shards)}: see its log"
+        shards = numbers_text(response.damaged_shards)
+        return {f"{name} has corrupt rows in shard {shards}: see its log": f"{REPLICAS} -o wide"}
     if response.out_of_space:
-        return f"{name} is out of disk space and rejects writes"
+        return {f"{name} is out of disk space and rejects writes": SIZES}
     if response.store_full and state == "RECOVERING":
-        return (
+        return {
             f"{name} is full ({used_text(response)} in use) and has not caught up: if this persists, "
             "give it more space, or replace it with an empty node that has room for the data and one "
-            "more copy of a shard (kvctl node replace)"
-        )
+            "more copy of a shard (kvctl node replace)": SIZES
+        }
     if response.store_full:
-        return response.store_full_reason or (
+        reason = response.store_full_reason or (
             f"{name} is full ({used_text(response)} in use) and rejects new data: delete keys, or add space"
         )
+        return {reason: SIZES}
     if state != "ACTIVE":
-        return f"{name} is {state}, not ACTIVE"
+        return {f"{name} is {state}, not ACTIVE": f"kvctl events --node {_node_argument(name)}"}
     # On an idle shard, a partitioned replica has no lag, so also check which leader it follows.
     wrong_leader = [
         replica.shard
@@ -294,11 +328,11 @@ def _state_problem(
         if replica.shard in leaders and replica.leader != leaders[replica.shard].name
     ]
     if wrong_leader:
-        return (
+        return {
             f"{name} does not follow the leader of shard{'s' * (len(wrong_leader) > 1)} "
-            f"{numbers_text(wrong_leader)}"
-        )
-    return ""
+            f"{numbers_text(wrong_leader)}": REPLICAS
+        }
+    return {}
 
 
 def evaluate_health(
@@ -318,11 +352,15 @@ def evaluate_health(
     leaders = _leaders(successes(responses))
     problems = _address_problems(topology, responses)
     members = [*heard.values(), *(status.node for status in successes(responses).values())]
-    problems += [degraded_text(member) for member in members if member.degraded]
-    warnings = [*topology.warnings, *_member_warnings(members, heard)]
-    warnings += _retention_warnings(successes(responses), leaders)
-    warnings += _quarantine_warnings(successes(responses))
-    warnings += split_advice(topology, successes(responses))
+    problems |= {
+        degraded_text(member): f"kvctl stats --node {_node_argument(member.name)} --duration 10"
+        for member in members
+        if member.degraded
+    }
+    warnings = dict.fromkeys(topology.warnings, NODES) | _member_warnings(members, heard)
+    warnings |= dict.fromkeys(_retention_warnings(successes(responses), leaders), NODES)
+    warnings |= dict.fromkeys(_quarantine_warnings(successes(responses)), "kvctl quarantine export")
+    warnings |= split_advice(topology, successes(responses))
     nodes: list[dict[str, Any]] = []
     for name, response in responses.items():
         lags = {number: leader.lag[name] for number, leader in leaders.items() if name in leader.lag}
@@ -331,35 +369,33 @@ def evaluate_health(
         if isinstance(response, CliError):
             nodes[-1]["failure"] = NOT_FROM_HERE if name in heard else response.label
             if name not in heard:
-                problems.append(f"{name}: {response.message}")
+                problems[f"{name}: {response.message}"] = _step_after_failure(name, addresses[name], response)
             continue
         state = enum_name(message_pb2.NodeState, response.node.state)
         leads = sum(shard.role == kv_pb2.ROLE_LEADER for shard in response.shards)
         nodes[-1].update(state=state, leads=leads, shards=len(response.shards))
         if warning := response.certificate_warning:
             is_critical = response.certificate_critical or response.certificate_expires_s <= 0
-            (problems if is_critical else warnings).append(f"{name}: {warning}")
-        if problem := _state_problem(name, response, state, leaders):
-            problems.append(problem)
+            certificates = f"kvctl cert list {shlex.quote(topology.cluster_id)}"
+            (problems if is_critical else warnings)[f"{name}: {warning}"] = certificates
+        problems |= _state_problem(name, response, state, leaders)
         for number, lag in lags.items():
             if lag > LAG_ENTRIES_MAX:
-                problems.append(f"{name} is {lag:,} entries behind the leader of shard {number}")
+                problems[f"{name} is {lag:,} entries behind the leader of shard {number}"] = REPLICAS
     slowness = _slowness(successes(responses))
-    problems += [text for text, is_severe in slowness.items() if is_severe]
-    warnings[:0] = [text for text, is_severe in slowness.items() if not is_severe]
+    problems |= {text: RECENT_LATENCY for text, is_severe in slowness.items() if is_severe}
+    warnings = {text: RECENT_LATENCY for text, is_severe in slowness.items() if not is_severe} | warnings
     statuses = successes(responses).values()
     if split := next((status.split_restore for status in statuses if status.split_restore), ""):
         # The responses describe different clusters, so the other findings would be misleading.
-        problems = [split]
+        problems = {split: NODES}
     elif any(status.restoring for status in statuses):
-        problems.append(
-            "the cluster was restored, and accepts writes once all replicas are in place; see kvctl node list"
-        )
+        restored = f"the cluster was restored, and accepts writes once all replicas are in place; see {NODES}"
+        problems[restored] = NODES
     led = {*leaders, *(placement.shard for placement in topology.shards if placement.leader in heard)}
     if leaderless := [placement.shard for placement in topology.shards if placement.shard not in led]:
-        problems.append(
-            f"shard{'s' * (len(leaderless) > 1)} {numbers_text(leaderless)} "
-            f"{'have' if len(leaderless) > 1 else 'has'} no leader"
-        )
+        subject = f"shard{'s' * (len(leaderless) > 1)} {numbers_text(leaderless)}"
+        problems[f"{subject} {'have' if len(leaderless) > 1 else 'has'} no leader"] = REPLICAS
     can_spare_a_node = all(len(shard.replicas) >= FAULT_TOLERANT_REPLICAS_MIN for shard in topology.shards)
-    return Health(nodes, problems, can_spare_a_node, warnings, leaderless, list(slowness))
+    steps = problems | warnings
+    return Health(nodes, list(problems), can_spare_a_node, list(warnings), leaderless, list(slowness), steps)

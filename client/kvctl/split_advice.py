@@ -21,17 +21,17 @@ USED_WARNING_RATIO = 0.4
 
 def split_advice(
     topology: cluster_pb2.TopologyResponse, statuses: Mapping[str, cluster_pb2.StatusResponse]
-) -> list[str]:
-    """Describe the split that is in progress, or the reasons to start one.
+) -> dict[str, str]:
+    """Describe the split that is in progress, or the reasons to start one. Each text maps to its command.
 
     A cluster that has a shard for each node has enough of them, however full its stores are.
     """
     if topology.split_target:
-        return [running_text(topology.split_target)]
+        return {running_text(topology.split_target): "kvctl split"}
     shards = len(topology.shards)
     nodes = topology.hosts
     if not 0 < shards < nodes:
-        return []
+        return {}
     command = f"kvctl split {-(-SHARDS_PER_NODE * nodes // shards) * shards}"
     advice = []
     if (used := shards * topology.copies) < nodes:
@@ -50,7 +50,7 @@ def split_advice(
             f"{fullest} uses {used_text(statuses[fullest])}, and a split needs as much free space as the "
             f"data takes: if the cluster is to grow, run {command} soon, or first add space"
         )
-    return advice
+    return dict.fromkeys(advice, command)
 
 
 def advice_after_add(admin: Admin, epoch: int) -> list[str]:
@@ -61,7 +61,7 @@ def advice_after_add(admin: Admin, epoch: int) -> list[str]:
         if topology.epoch < epoch:
             admin.prefer_leader(topology, 0)
             topology = admin.topology()
-        return split_advice(topology, {})
+        return list(split_advice(topology, {}))
     return []
 
 

@@ -1,20 +1,31 @@
-"""The `kvctl health` command, which checks whether the cluster can tolerate stopping a node.
+"""The `kvctl health` command, which says what is wrong with a cluster and which command to run next.
 
 A rolling restart waits for this check between nodes. The command is read-only.
 """
 
 from __future__ import annotations
 
+import shlex
 import time
+from collections.abc import Mapping
 from typing import Annotated
 
 import typer
+from typer._click.globals import get_current_context
 
-from kvctl.cli.errors import CliError, ExitCode
-from kvctl.cli.options import CLUSTER, Context, app, command
-from kvctl.cli.output import Part, Result, spinner
+from kvctl.cli.errors import CliError, ExitCode, printable
+from kvctl.cli.options import CLUSTER, OPTIONS, Context, app, command
+from kvctl.cli.output import Part, Result, spinner, verbatim
 from kvctl.cli.table import Table
-from kvctl.health import NOT_FROM_HERE, POLL_INTERVAL_S, Health, examine
+from kvctl.health import NOT_FROM_HERE, POLL_INTERVAL_S, RECENT_LATENCY, Health, examine
+
+STEPS_IF_HEALTHY = {
+    "if requests are slow": RECENT_LATENCY,
+    "if an incident is past": "kvctl events --since 24h",
+}
+CHECK_HOSTS = (
+    "check the addresses and the firewall, and run kvnode doctor on a node's host to see why the node is down"
+)
 
 
 @command(app, "health", panel=CLUSTER)
@@ -27,10 +38,15 @@ def health(
         ),
     ] = 0.0,
 ) -> Result:
-    """Check that all nodes are ACTIVE and none is slow, all shards have a leader, and no replica lags.
+    """Find out what is wrong with the cluster, and which command to run next.
 
-    Exits with code 4 if the cluster is unhealthy. A healthy cluster with at least three replicas per shard
-    can lose one node without an outage, so run this before each step of a rolling restart.
+    The cluster is healthy if all nodes are ACTIVE and none is slow, all shards have a leader, and no replica
+    lags. Otherwise the exit code is 4. A healthy cluster with at least three replicas per shard can lose one
+    node without an outage, so run this before each step of a rolling restart.
+
+    The next steps are status, node list, liveness and topology for the nodes and shards; latency, trace
+    explain, top and stats for slow requests; and events, availability and report for a past incident. ui
+    shows most of this in a browser.
     """
     deadline = time.monotonic() + wait
     report = check_health(context)
@@ -40,14 +56,35 @@ def health(
             while not report.is_confirmed and time.monotonic() < deadline:
                 time.sleep(POLL_INTERVAL_S)
                 report = check_health(context)
+    suggested = {**report.next_steps, **({} if report.problems else STEPS_IF_HEALTHY)}
+    steps = {reason: _for_same_cluster(step) for reason, step in suggested.items()}
     data = {
         "healthy": not report.problems,
         "problems": report.problems,
         "warnings": list(report.warnings),
+        "next_steps": [{"reason": reason, "command": step} for reason, step in steps.items()],
         "nodes": report.nodes,
     }
+    parts = format_health(report, steps)
+    if not report.problems and not wait:  # With --wait, the command is a step of a procedure.
+        parts += [_command_line(reason, steps[reason]) for reason in STEPS_IF_HEALTHY]
     exit_code = ExitCode.UNAVAILABLE if report.problems else ExitCode.OK
-    return Result(data, format_health(report), exit_code, members=[node["name"] for node in report.nodes])
+    return Result(data, parts, exit_code, members=[node["name"] for node in report.nodes])
+
+
+def _for_same_cluster(step: str) -> str:
+    """Add the options with which the user has chosen the cluster. The step's own options override them."""
+    invoked = get_current_context()
+    options = {
+        option.opts[0]: str(value)
+        for level in (invoked.find_root(), invoked)
+        for option in level.command.params
+        if getattr(option, "rich_help_panel", "") == OPTIONS
+        and option.name not in ("output", "timeout")
+        and (value := level.params.get(option.name or ""))
+    }
+    words = (word for option in options.items() for word in option)
+    return shlex.join(["kvctl", *words]) + step.removeprefix("kvctl")
 
 
 def check_health(context: Context) -> Health:
@@ -66,12 +103,26 @@ def _check_once(context: Context) -> Health:
         except CliError as failure:
             if failure.code is not ExitCode.UNAVAILABLE:
                 raise
-            return Health([], [failure.message])
+            return _unreachable(failure, is_playground=context.playground is not None)
         return examine(admin, topology).health
 
 
-def format_health(report: Health) -> list[Part]:
-    """Format the result as a table of nodes, followed by the warnings and the verdict."""
+def _unreachable(failure: CliError, is_playground: bool) -> Health:
+    from kvctl.remote.connection_errors import DEFAULT_ADVICE
+
+    advice = failure.hint if is_playground or failure.hint not in ("", DEFAULT_ADVICE) else CHECK_HOSTS
+    problem = f"{failure.message}; {advice}"
+    step = "kvctl cluster status" if is_playground else "kvctl health --wait 60"
+    return Health([], [problem], next_steps={problem: step})
+
+
+def _command_line(label: str, step: str) -> Part:
+    """Format a command without wrapping it, so that it can be pasted."""
+    return verbatim(f"{label}: {printable(step)}")
+
+
+def format_health(report: Health, steps: Mapping[str, str]) -> list[Part]:
+    """Format the result as a table of nodes, followed by each finding with its step, and the verdict."""
     parts: list[Part] = []
     if report.nodes:
         rows: list[list[object]] = []
@@ -81,5 +132,7 @@ def format_health(report: Health) -> list[Part]:
             lag = "" if state == NOT_FROM_HERE else f"{node['lag']:,}"
             rows.append([node["name"], node["address"], state, leads, lag])
         parts.append(Table(["node", "address", "state", "leads", "lag"], rows, right="leads lag"))
-    parts += [f"warning: {warning}" for warning in report.warnings]
-    return [*parts, *(report.problems or [report.verdict])]
+    for prefix, findings in (("warning: ", report.warnings), ("", report.problems)):
+        for finding in findings:
+            parts += [prefix + finding, _command_line("  next", steps[finding])]
+    return parts if report.problems else [*parts, report.verdict]

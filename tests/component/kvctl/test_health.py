@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import shlex
 from contextlib import nullcontext
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -10,14 +13,17 @@ import grpc
 import pytest
 
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
+from kvcommon.credentials import NO_CREDENTIALS
+from kvcommon.errors import TLS_ADVICE
 from kvctl.cli.errors import CliError, ExitCode
 from kvctl.commands.health import check_health, format_health
 from kvctl.health import LAG_ENTRIES_MAX, evaluate_health
+from kvctl.playground.cluster import Playground, free_base_port
 from kvnode.runtime.tombstone_retention import WARNING_RATIO
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.fake_cluster import Fault
 from tests.support.fake_refusals import Refusal
-from tests.support.kvctl_runner import Run
+from tests.support.kvctl_runner import PROGRAM, Run, parse
 
 NAMES = ("n1", "n2", "n3")
 Answers = dict[str, cluster_pb2.StatusResponse | CliError]
@@ -144,7 +150,7 @@ def test_health_allows_stopping_a_node_only_with_three_replicas(replicas: int, c
     """With two replicas the quorum needs both, regardless of the number of nodes."""
     found = evaluate_health(topology(replicas), statuses())
     assert found.problems == []
-    assert ("may be stopped without an outage" in str(format_health(found)[-1])) == can_spare
+    assert ("may be stopped without an outage" in str(format_health(found, {})[-1])) == can_spare
 
 
 def test_health_reports_full_disk() -> None:
@@ -170,14 +176,12 @@ def test_health_does_not_advise_deletes_for_a_node_that_cannot_apply_them() -> N
 def test_health_exit_code_reflects_result(run: Run, cluster: AdminCluster) -> None:
     """An unhealthy cluster exits with 4, also after `--wait` times out."""
     healthy = run("health")
-    assert (healthy.code, healthy.out.splitlines()[-1]) == (
-        0,
-        "healthy: one node may be stopped without an outage",
-    )
+    assert healthy.code == 0
+    assert "healthy: one node may be stopped without an outage" in healthy.out.splitlines()
     cluster.leaders[1] = None
     for arguments in (("health",), ("health", "--wait", "0.3")):
         unhealthy = run(*arguments)
-        assert (unhealthy.code, unhealthy.out.splitlines()[-1]) == (4, "shard 1 has no leader")
+        assert (unhealthy.code, unhealthy.out.splitlines()[-2]) == (4, "shard 1 has no leader")
     as_json = run("health", "-o", "json")
     assert (as_json.code, as_json.json["healthy"], as_json.json["problems"]) == (
         4,
@@ -242,7 +246,7 @@ def test_certificate_blocks_a_rolling_restart_only_when_it_is_critical(
     answer.MergeFrom(cluster_pb2.StatusResponse(**{"certificate_expires_s": 5 * 3600, **fields}))
     found = evaluate_health(topology(), answers)
     assert (found.problems, found.warnings) == (problems, warnings)
-    assert all(f"warning: {warning}" in format_health(found) for warning in warnings)
+    assert all(f"warning: {warning}" in format_health(found, found.next_steps) for warning in warnings)
 
 
 def test_node_that_only_its_peers_reach_is_no_problem() -> None:
@@ -255,6 +259,7 @@ def test_node_that_only_its_peers_reach_is_no_problem() -> None:
     report = evaluate_health(view, answers, heard)
     assert not report.problems
     assert report.warnings[0].startswith("n2, n3 are unreachable from here")
+    check_step(report.next_steps[report.warnings[0]])
     del heard["n2"]
     assert "shard 1 has no leader" in evaluate_health(view, answers, heard).problems
 
@@ -280,3 +285,105 @@ def test_health_counts_quarantined_writes_on_the_most_up_to_date_replicas() -> N
     found = evaluate_health(topology(), answers)
     assert found.problems == []
     assert "holds 4 eventual writes" in found.warnings[0]
+
+
+def check_step(step: str) -> None:
+    program, *arguments = shlex.split(step)
+    assert program == "kvctl"
+    parse(PROGRAM, arguments)
+
+
+def failure(reason: str, **metadata: str) -> CliError:
+    return CliError(ExitCode.UNAVAILABLE, reason, "it failed", metadata=metadata)
+
+
+DISK = {"cause": "EPISODE_CAUSE_DISK", "description": "a slow disk"}
+LED = {"shard": 2, "role": "ROLE_LEADER", "leader": "n3"}
+
+
+@pytest.mark.parametrize(
+    ("of_map", "of_n3", "words", "step"),
+    [
+        ({}, failure("UNAVAILABLE"), "it failed", "events --node n3"),
+        ({}, failure("PERMISSION_DENIED"), "it failed", "whoami"),
+        ({}, failure("UNAVAILABLE", **{TLS_ADVICE: "renew"}), "it failed", "ping --endpoints n3:7401"),
+        ({}, {"node": {"name": "n3~2"}}, "is lost", "node list"),
+        ({}, {"node": {"name": "n4"}}, "belongs to n4", "node list"),
+        ({}, {"node": {"state": "NODE_STATE_RECOVERING"}}, "not ACTIVE", "events --node n3"),
+        ({}, {"node": {"name": "n3", "degraded": "x"}}, "is degraded", "stats --node n3 --duration 10"),
+        ({}, {"node": {"recently_degraded": True}}, "was degraded", "events --since 1h"),
+        ({}, {"node": {"name": "n3", "cordoned": True}}, "is cordoned", "node uncordon n3"),
+        ({}, {"unreachable_peers": {"n1": "[::1]:1"}}, "cannot reach it", "ping --endpoints '[::1]:1'"),
+        ({}, {"broken_links": ["n1"]}, "is broken", "events --since 1h"),
+        ({}, {"episodes": [DISK | {"severity": 2}]}, "slow disk", "latency --since 15m"),
+        ({}, {"episodes": [DISK | {"severity": 20}]}, "slow disk", "latency --since 15m"),
+        ({}, {"damaged_shards": [0]}, "corrupt rows", "status --shards -o wide"),
+        ({}, {"out_of_space": True}, "out of disk space", "status -o wide"),
+        ({}, {"store_full": True}, "rejects new data", "status -o wide"),
+        ({}, {"store_full": True, "node": {"state": "NODE_STATE_RECOVERING"}}, "is full", "status -o wide"),
+        ({}, {"shards": [{"shard": 0}]}, "does not follow", "status --shards"),
+        ({}, {"shards": [LED | {"lag": {"n1": 2_000}}]}, "entries behind", "status --shards"),
+        ({}, {"shards": [LED | {"tombstone_retention_ratio": 0.6}]}, "60% used", "node list"),
+        ({}, {"shards": [LED | {"tombstone_retention_ratio": 1}]}, "exhausted", "node list"),
+        ({}, {"shards": [LED | {"quarantined": 1}]}, "quarantine", "quarantine export"),
+        ({}, {"split_restore": "two clusters"}, "two clusters", "node list"),
+        ({}, {"restoring": True}, "was restored", "node list"),
+        ({"cluster_id": "orders"}, {"certificate_warning": "due"}, "due", "cert list orders"),
+        ({"shards": [{"shard": 2}]}, {}, "no leader", "status --shards"),
+        ({"members": [{"advertised_address": "new:1"}]}, {}, "advertises", "ping --endpoints new:1"),
+        ({"warnings": ["one zone"]}, {}, "one zone", "node list"),
+        ({"hosts": 7, "copies": 3}, {}, "can hold data", "split 14"),
+        ({"split_target": 4}, {}, "in progress", "split"),
+    ],
+)
+def test_each_kind_of_finding_names_a_next_step_that_parses(
+    of_map: dict[str, Any], of_n3: dict[str, Any] | CliError, words: str, step: str
+) -> None:
+    view = topology()
+    view.MergeFrom(cluster_pb2.TopologyResponse(**of_map))
+    answers: Any = statuses()
+    if isinstance(of_n3, CliError):
+        answers["n3"] = of_n3
+    else:
+        answers["n3"].MergeFrom(cluster_pb2.StatusResponse(**of_n3))
+    found = evaluate_health(view, answers)
+    (finding,) = (*found.problems, *found.warnings)
+    assert words in finding
+    assert found.next_steps == {finding: f"kvctl {step}"}
+    check_step(found.next_steps[finding])
+
+
+def test_next_step_reaches_the_same_cluster_with_the_same_credentials(
+    run: Run, cluster: AdminCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KVCLIENT_CREDENTIALS", "")  # The option changes the variable.
+    monkeypatch.setattr("kvcommon.credentials.Credentials.of_environment", lambda: NO_CREDENTIALS)
+    endpoints = os.environ["KVCTL_ENDPOINTS"]
+    monkeypatch.delenv("KVCTL_ENDPOINTS")
+    cluster.leaders[1] = None
+    arguments = ("--credentials", str(tmp_path / "my files"), "health", "-e", endpoints)
+    step = f"kvctl --credentials '{tmp_path}/my files' --endpoints {endpoints} status --shards"
+    assert run(*arguments).out.endswith(f"shard 1 has no leader\n  next: {step}\n")
+    steps = run(*arguments, "-o", "json").json["next_steps"]
+    assert steps == [{"reason": "shard 1 has no leader", "command": step}]
+    assert run(*shlex.split(step)[1:]).code == 0
+
+
+def test_healthy_cluster_says_what_to_run_for_slow_requests_and_past_incidents(
+    run: Run, cluster: AdminCluster
+) -> None:
+    steps = run("health", "-o", "json").json["next_steps"]
+    assert [step["reason"] for step in steps] == ["if requests are slow", "if an incident is past"]
+    assert run("health").out.splitlines()[-2:] == [f"{step['reason']}: {step['command']}" for step in steps]
+    for step in steps:
+        check_step(step["command"])
+
+
+def test_unreachable_cluster_says_what_to_check(run: Run, tmp_path: Path) -> None:
+    (step,) = run("health", "-e", "127.0.0.1:9", "-o", "json").json["next_steps"]
+    assert "run kvnode doctor on a node's host" in step["reason"]
+    assert step["command"] == "kvctl --endpoints 127.0.0.1:9 health --wait 60"
+    Playground.create(tmp_path / "stopped", 1, free_base_port(1))
+    (step,) = run("health", "-d", str(tmp_path / "stopped"), "-o", "json").json["next_steps"]
+    assert step["command"] == f"kvctl --dir {tmp_path}/stopped cluster status"
+    assert "n1" in run(*shlex.split(step["command"])[1:]).out
