@@ -84,7 +84,7 @@ from kvnode.runtime.event_log import ClusterEventLog
 from kvnode.runtime.flusher import Flusher
 from kvnode.runtime.incarnations import IncarnationTracker
 from kvnode.runtime.node_status import NodeStatus
-from kvnode.runtime.pacer import BACKUP_SHARE, FLUSH_SHARE, SNAPSHOT_SHARE, Pacer
+from kvnode.runtime.pacer import BACKUP_SHARE, FLUSH_SHARE, SNAPSHOT_SHARE, SPLIT_SHARE, Pacer
 from kvnode.runtime.prefetch import Prefetcher
 from kvnode.runtime.shard_gc import ShardGc
 from kvnode.runtime.standing import StandingRecorder
@@ -741,7 +741,7 @@ def build_membership(
             sweeper=storage.sweeper,
             space=storage.space,
             prefetcher=storage.prefetcher,
-            pacer=_pacer(core, SNAPSHOT_SHARE),
+            pacer=_pacer(core, SPLIT_SHARE),
         ),
     )
     coordinator: SplitCoordinator = SplitCoordinator(me, driver, controller, participant, transport)

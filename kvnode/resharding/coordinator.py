@@ -77,7 +77,13 @@ class SplitCoordinator(Subsystem):
         """Return the members' reports for a split that has not begun. Raise `ChangeRefused` if it cannot."""
         cluster_map = self.controller.map
         split.check_start(cluster_map, shards)
-        reports = await self._ask(cluster_map, members_pb2.SplitStepRequest(shards=shards), REPORT_TIMEOUT)
+        request = members_pb2.SplitStepRequest(shards=shards)
+        until = self._loop.time() + REPORT_TIMEOUT
+        reports = await self._ask(cluster_map, request, REPORT_TIMEOUT)
+        # A call to a member that has just started fails at once until the reconnect backoff has ended.
+        while len(reports) < len(cluster_map.members) and (left := until - self._loop.time()) > POLL_INTERVAL:
+            await asyncio.sleep(POLL_INTERVAL / 5)
+            reports |= await self._ask(cluster_map, request, left)
         if missing := [member.name for member in cluster_map.members if member.name not in reports]:
             raise ChangeRefused(
                 f"a split needs every member, but {', '.join(missing)} cannot be reached: see kvctl "

@@ -24,6 +24,8 @@ BACKUP_SHARE = 0.08
 FLUSH_SHARE = 0.1
 SNAPSHOT_SHARE = 0.12
 """Snapshots get a larger share, because the shard lacks a replica until they finish."""
+SPLIT_SHARE = 0.06
+"""A split gets a small share, because all nodes copy at once, and each flush also writes to the copy."""
 IDLE_AFTER: Seconds = 0.05
 SLICE: Seconds = 0.0005
 COUNTED_MAX: Seconds = 0.005

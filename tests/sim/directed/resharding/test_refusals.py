@@ -59,6 +59,16 @@ async def test_split_is_refused_without_every_member(cluster: SimulatedCluster, 
     assert "n3 cannot be reached" in await refusal_of(cluster, shards=2)
 
 
+@on_simulated_cluster()
+async def test_split_is_not_refused_for_a_member_that_is_just_reconnecting(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """A call fails at once during the reconnect backoff, which can outlast the start of the member."""
+    cluster.nodes["n3"].kill()
+    cluster.loop.call_later(0.3, cluster.nodes["n3"].start)
+    await split(cluster, 2)
+
+
 @on_small_cluster()
 async def test_split_is_refused_if_a_member_has_no_space_for_its_copy(
     cluster: SimulatedCluster, kv: AsyncClient
