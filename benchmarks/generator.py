@@ -48,7 +48,7 @@ class InstantClient:
 def plan(distribution: str) -> Plan:
     """Return the plan of the default load with the given key distribution."""
     return Plan(
-        endpoints=(),
+        url="",
         transport="",
         timeout_s=5.0,
         rate=None,

@@ -39,7 +39,7 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
 
 @pytest.fixture(autouse=True)
 def _clear_kvnode_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in [name for name in os.environ if name.startswith(("KVNODE_", "OTEL_"))]:
+    for name in [name for name in os.environ if name.startswith(("KVNODE_", "OTEL_", "KVCLIENT_URL"))]:
         monkeypatch.delenv(name)
 
 

@@ -12,6 +12,7 @@ from kvclient._requests import check_flag, invalid, quoted, timeout_seconds
 from kvclient.errors import InvalidArgument
 from kvcommon.addresses import PORT, InvalidAddress, host_and_port, redact_address, suggest_addresses
 from kvcommon.credentials import DIRECTORY_VARIABLE, NO_CREDENTIALS, TOKEN_FORM, TOKEN_VARIABLE, Credentials
+from kvcommon.times import duration_s_of
 from kvcommon.transport import TRANSPORT_DEFAULT, TRANSPORTS
 
 SCHEME = "kv://"
@@ -147,9 +148,11 @@ def _reject_password(uri: str) -> None:
 
 def _seconds(name: str, text: str) -> float:
     try:
-        value = float(text)
+        value = duration_s_of(text) or float(text)
     except ValueError:
-        raise invalid(name, f"{text!r} is not a number of seconds") from None
+        raise invalid(
+            name, f"{text!r} is not a positive number of seconds or a duration such as 30s"
+        ) from None
     return timeout_seconds(value)
 
 

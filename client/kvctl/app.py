@@ -141,7 +141,7 @@ def root(
     ] = False,
 ) -> None:
     """Read and write keys, and administer a kvnode cluster."""
-    context.obj = Context(endpoints, directory, output or Output.TABLE, timeout)
+    context.obj = Context(endpoints, directory, output or Output.TABLE, timeout, credentials=credentials)
 
 
 def main() -> None:

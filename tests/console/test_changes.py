@@ -58,6 +58,46 @@ def test_going_back_does_not_pair_an_old_draft_with_a_new_revision(
     assert client.get("back").text == "second"
 
 
+def test_editor_formats_json_and_warns_before_it_saves_a_broken_document(
+    tab: Tab, console: Console, client: kvclient.Client
+) -> None:
+    client.put("document", '{"b":1.10,"a":12345678901234567890}')
+    tab.open(console, "key?key=document")
+    tab.click("Format JSON")
+    formatted = tab.page.input_value("textarea[data-unsaved]")
+    assert formatted == '{\n  "b": 1.10,\n  "a": 12345678901234567890\n}'
+    tab.page.fill("textarea", formatted[:-1])
+    tab.click("Save")
+    tab.see("not valid JSON", "#edit")
+    assert client.get("document").version == 1
+    tab.click("Save anyway")
+    harness.until(lambda: client.get("document").text == formatted[:-1])
+
+
+@pytest.mark.parametrize(
+    ("stored", "typed", "status"),
+    [("true", "True", 422), ("text", "{a}", 422), ("{}", "[]", 303), ("text", "other text", 303)],
+)
+def test_save_warns_only_about_text_that_should_be_json(
+    console: Console, client: kvclient.Client, stored: str, typed: str, status: int
+) -> None:
+    revision = client.put("checked", stored).revision
+    assert console.post("key?key=checked", f"revision={revision}&value={quote(typed)}").status == status
+    assert client.get("checked").text == (typed if status == 303 else stored)
+
+
+@pytest.mark.parametrize("form", ["action=format&value=[1]", "action=format&value=[", "value=["])
+def test_formatting_and_warnings_keep_the_revision_that_the_user_has_seen(
+    console: Console, client: kvclient.Client, form: str
+) -> None:
+    """With the current revision, the next Save would overwrite another client's write."""
+    seen = client.put("raced", "[]").revision
+    client.put("raced", "[2]")
+    page = ParsedPage(console.post("key?key=raced", f"revision={seen}&{form}").text)
+    assert page.all("input", type="hidden")[0].attributes["value"] == str(seen)
+    assert client.get("raced").text == "[2]"
+
+
 def test_failed_save_returns_the_draft(console: Console, client: kvclient.Client) -> None:
     assert draft_in(console.post("key?key=new", "revision=0&encoding=hex&value=00+f").text) == "00 f"
     client.put("large", bytes(100_000))

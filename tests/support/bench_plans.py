@@ -9,7 +9,7 @@ from typing import Any
 from kvctl.bench.plan import Plan
 
 SMALL = Plan(
-    endpoints=("127.0.0.1:1",),
+    url="kv://127.0.0.1:1",
     transport="kvwire",
     timeout_s=30.0,
     rate=None,

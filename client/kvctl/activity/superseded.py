@@ -6,9 +6,13 @@ from dataclasses import dataclass
 from functools import partial
 
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc, kv_pb2
+from kvcommon.namespaces import key_in
 from kvctl.cli.errors import usage
 from kvctl.cli.format import HLC_COUNTER_BITS, enum_name
 from kvctl.remote.admin import Admin
+
+SEARCHED_WRITES = 1_000
+"""The latest writes of each shard that are searched for those of a namespace. Nodes cannot filter them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,15 +40,17 @@ class Superseded:
     """The superseded writes of the shards that have responded."""
 
     total: int
-    """Their number since the shards were created."""
+    """Their number in all namespaces since the shards were created."""
     writes: tuple[SupersededWrite, ...]
     """The latest ones, newest first."""
     missing_shards: tuple[int, ...]
     """The shards of which no replica has responded."""
 
 
-def fetch_superseded(admin: Admin, limit: int = 100, shard: int | None = None) -> Superseded:
-    """Return up to `limit` writes of one shard, or of all shards.
+def fetch_superseded(
+    admin: Admin, limit: int = 100, shard: int | None = None, namespace: bytes = b""
+) -> Superseded:
+    """Return up to `limit` writes of one shard, or of all shards, to the keys of a namespace.
 
     Raises:
         CliError: The shard does not exist, the caller may not read every key, or no node has responded.
@@ -65,7 +71,9 @@ def fetch_superseded(admin: Admin, limit: int = 100, shard: int | None = None) -
         admin.prefer_leader(shard_map, placement.shard)
         # A frozen node would otherwise use up the timeout again for each of its shards.
         admin.endpoints.sort(key=silent.__contains__)
-        request = cluster_pb2.SupersededRequest(shard=placement.shard, limit=limit)
+        request = cluster_pb2.SupersededRequest(
+            shard=placement.shard, limit=max(limit, SEARCHED_WRITES) if namespace else limit
+        )
         address, response = admin.any(partial(_call, request))
         silent.update(admin.endpoints[: admin.endpoints.index(address)])
         # A node without a replica of the shard responds with an empty list.
@@ -73,10 +81,10 @@ def fetch_superseded(admin: Admin, limit: int = 100, shard: int | None = None) -
         if address in addresses.values() and address not in replicas:
             missing.append(placement.shard)
         total += response.total
-        writes += response.writes
+        writes += (write for write in response.writes if key_in(namespace, write.key))
     admin.endpoints = given
     latest = sorted(writes, key=lambda write: -write.hlc)[:limit]
-    return Superseded(total, tuple(map(_write_of, latest)), tuple(missing))
+    return Superseded(total, tuple(_write_of(write, namespace) for write in latest), tuple(missing))
 
 
 def _call(
@@ -85,10 +93,10 @@ def _call(
     return stub.Superseded(request, timeout=timeout_s)
 
 
-def _write_of(write: cluster_pb2.SupersededWrite) -> SupersededWrite:
+def _write_of(write: cluster_pb2.SupersededWrite, namespace: bytes) -> SupersededWrite:
     return SupersededWrite(
         operation_id=write.operation_id,
-        key=write.key,
+        key=key_in(namespace, write.key),
         revision=write.revision,
         reason=enum_name(kv_pb2.SupersededReason, write.reason),
         superseded_by=write.superseded_by,

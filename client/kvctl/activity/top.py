@@ -90,12 +90,13 @@ class Top:
         return self.window_s < WARM_UP_S
 
 
-def fetch_top(admin: Admin, limit: int = 20) -> Top:
+def fetch_top(admin: Admin, limit: int = 20, namespace: bytes = b"") -> Top:
     """Return the activity at once. The nodes sample only for a minute after each call.
 
     Args:
         admin: The client, whose credentials determine which keys and users are visible.
         limit: The maximum length of each list.
+        namespace: The prefix of the keys to list, which they lose. Totals and users are the whole cluster's.
 
     Raises:
         CliError: No node has responded.
@@ -108,21 +109,25 @@ def fetch_top(admin: Admin, limit: int = 20) -> Top:
     )
     # A lost node and its replacement share an address, and therefore a response.
     by_address = {member.address: response for member, response in responses.items()}
-    return merge(list(by_address.values()), len(topology.shards), limit, missing)
+    return merge(list(by_address.values()), len(topology.shards), limit, missing, namespace)
 
 
-def measure_top(admin: Admin, limit: int = 20) -> Top:
+def measure_top(admin: Admin, limit: int = 20, namespace: bytes = b"") -> Top:
     """Return the result of `fetch_top`, after waiting for up to `WARM_UP_S` if sampling was off."""
-    top = fetch_top(admin, limit)
+    top = fetch_top(admin, limit, namespace)
     if not top.is_warming_up:
         return top
     time.sleep(WARM_UP_S - top.window_s)
     admin.restart_timeout()
-    return fetch_top(admin, limit)
+    return fetch_top(admin, limit, namespace)
 
 
 def merge(
-    responses: Sequence[ActivityResponse], shards: int, limit: int, missing: tuple[MissingNode, ...] = ()
+    responses: Sequence[ActivityResponse],
+    shards: int,
+    limit: int,
+    missing: tuple[MissingNode, ...] = (),
+    namespace: bytes = b"",
 ) -> Top:
     """Add up the rates of at least one node, and rank the keys and users."""
     total = Rates()
@@ -138,8 +143,9 @@ def merge(
         for user in response.users:
             users[user.name] = users[user.name].plus(user.counts, window_s)
     rows = [
-        KeyRates(key, is_prefix, _shard_of(key, is_prefix, shards), rates)
+        KeyRates(key.removeprefix(namespace), is_prefix, _shard_of(key, is_prefix, shards), rates)
         for (key, is_prefix), rates in keys.items()
+        if key.startswith(namespace) and (is_prefix or key != namespace)
     ]
     names = nsmallest(limit, users, key=lambda name: (-users[name].accesses, name))
     return Top(

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from itertools import groupby, islice
 
 from kvapi.v1 import cluster_pb2
+from kvcommon.namespaces import key_in
 from kvctl.activity.nodes import MissingNode, call_every_node
 from kvctl.remote.admin import Admin
 from kvctl.txn_report import ReplicaTxnStatus, merge_reports, one_per_shard, sort_reports
@@ -94,32 +95,38 @@ def collect_reports(admin: Admin, request: cluster_pb2.TransactionsRequest) -> C
     return ClusterReports(sort_reports(reports), leaders, addresses, missing, hot_keys)
 
 
-def fetch_transactions(admin: Admin, limit: int = 100) -> Transactions:
-    """Return up to `limit` transactions and as many keys.
+def fetch_transactions(admin: Admin, limit: int = 100, namespace: bytes = b"") -> Transactions:
+    """Return up to `limit` transactions that lock keys of a namespace, and as many of its keys.
 
     Raises:
         CliError: The caller may not read every key, or no node has responded.
     """
     collected = collect_reports(admin, cluster_pb2.TransactionsRequest())
     by_id = groupby(collected.reports, key=lambda report: report.info.transaction_id)
-    found = (_transaction_of(list(reports), collected.leaders) for _, reports in by_id)
+    found = (_transaction_of(list(reports), collected.leaders, namespace) for _, reports in by_id)
     in_flight = tuple(islice(filter(None, found), limit + 1))
     queues = tuple(
-        KeyQueue(hot.key, hot.shard, hot.in_line, hot.for_locks, hot.turn_ms / 1000)
-        for hot in collected.hot_keys[:limit]
+        KeyQueue(key, hot.shard, hot.in_line, hot.for_locks, hot.turn_ms / 1000)
+        for hot in collected.hot_keys
+        if (key := key_in(namespace, hot.key))
     )
-    return Transactions(in_flight[:limit], len(in_flight) > limit, queues, collected.missing)
+    return Transactions(in_flight[:limit], len(in_flight) > limit, queues[:limit], collected.missing)
 
 
-def _transaction_of(reports: Sequence[ReplicaTxnStatus], leaders: Mapping[int, str]) -> Transaction | None:
-    """Merge the reports on one transaction. Return None if only lagging followers still have it."""
+def _transaction_of(
+    reports: Sequence[ReplicaTxnStatus], leaders: Mapping[int, str], namespace: bytes
+) -> Transaction | None:
+    """Merge the reports on one transaction. Return None if it has ended or is outside the namespace."""
     infos = [report.info for report in one_per_shard(reports, leaders)]
-    if not infos:
+    if not infos:  # Only lagging followers still have it.
         return None
 
     def first_keys(field: str) -> tuple[bytes, ...]:
-        return tuple(islice((key for info in infos for key in getattr(info, field)), KEYS_LISTED_MAX))
+        keys = (key for info in infos for key in getattr(info, field) if key.startswith(namespace))
+        return tuple(key.removeprefix(namespace) for key in islice(keys, KEYS_LISTED_MAX))
 
+    if namespace and not any(map(first_keys, ("write_keys", "read_keys", "read_prefixes"))):
+        return None
     status = merge_reports(reports, leaders)
     return Transaction(
         id=infos[0].transaction_id,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -17,15 +16,14 @@ VALUE_SIZE_BYTES_MAX = 1536 * 1024
 KEY_SIZE_BYTES_MAX = 4096
 NUMBER_DIGITS = 8
 INTERVAL_S_MIN = 0.05
-_UNITS_S = {"": 1.0, "ms": 1e-3, "s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0}
-_DURATION = re.compile(r"(\d+(?:\.\d*)?|\.\d+) ?(|ms|s|m|min|h)")
 
 
 @dataclass(frozen=True)
 class Plan:
     """The complete parameters of a run. Rate, concurrency and operations are totals over all processes."""
 
-    endpoints: tuple[str, ...]
+    url: str
+    """The cluster's URL. `transport` and `timeout_s` override its settings."""
     transport: str
     timeout_s: float
     """The timeout of one operation, including retries."""
@@ -66,7 +64,7 @@ class Plan:
     @property
     def uri(self) -> str:
         """The URI to pass to `kvclient.connect`."""
-        return f"kv://{','.join(self.endpoints)}?timeout={self.timeout_s}&transport={self.transport}"
+        return f"{self.url}?timeout={self.timeout_s}&transport={self.transport}"
 
     @property
     def measures(self) -> bool:
@@ -93,14 +91,6 @@ class Plan:
 def share(total: int, parts: int, index: int) -> int:
     """Return the size of part `index` when `total` is divided as evenly as possible into `parts`."""
     return total // parts + (index < total % parts)
-
-
-def parse_duration(text: str, option: str) -> float:
-    """Parse "10s", "500ms", "1.5min", "2h" or a bare number into seconds, or raise a usage error."""
-    found = _DURATION.fullmatch(text.strip())
-    if found is None:
-        raise usage(f"{option}: {text!r} is not a duration", f"for example {option} 10s, 500ms or 2min")
-    return float(found[1]) * _UNITS_S[found[2]]
 
 
 def parse_mix(text: str) -> dict[str, float]:
@@ -155,6 +145,8 @@ def check(plan: Plan) -> None:
         )
     if plan.duration_s <= 0 or plan.interval_s < INTERVAL_S_MIN:
         raise usage(f"--duration must be greater than 0, and --interval at least {INTERVAL_S_MIN:g} s")
+    if math.isinf(plan.warmup_s + plan.interval_s):
+        raise usage("--warmup and --interval must be finite")
     for name, total in (("--concurrency", plan.concurrency), ("--keys", plan.keys)):
         if total < plan.processes:
             raise usage(

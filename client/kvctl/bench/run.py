@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import closing, nullcontext
 from pathlib import Path
 
+from kvclient.uri import parse_uri
 from kvctl.bench.display import Display
 from kvctl.bench.format import plan_text
 from kvctl.bench.hdr_log import HdrLog
@@ -39,7 +40,9 @@ def run(plan: Plan, hdr: Path | None) -> Iterator[Report]:
             except CliError as failure:
                 if failure.reason not in CONNECTION_FAILURE_REASONS:
                     raise
-                raise unreachable_error(plan.endpoints, failure.message, failure.reason) from None
+                raise unreachable_error(
+                    parse_uri(plan.uri).endpoints, failure.message, failure.reason
+                ) from None
             if plan.load:
                 _run_key_phase(plan, processes, display, "Loading")
             report = _measure(plan, processes, display, Recorder(plan, log)) if plan.measures else None

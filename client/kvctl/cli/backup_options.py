@@ -54,12 +54,16 @@ KeyspaceOption = Annotated[
 
 
 def native_prefix(context: Context, prefix: str, keyspace: str) -> bytes:
-    """Return the prefix that --prefix and --keyspace select."""
+    """Return the prefix that --prefix selects in --keyspace or in the URL's namespace."""
     from kvcommon.keyspaces import NAME_PATTERN, NAME_RULE, prefix_of
 
     if keyspace and not NAME_PATTERN.fullmatch(keyspace):
         raise usage(f"--keyspace {keyspace} is not a valid name", NAME_RULE)
-    return (prefix_of(keyspace) if keyspace else b"") + context.encoding.decode(prefix, "--prefix")
+    if keyspace:
+        context.reject_namespace("--keyspace selects keys outside it")
+    return (prefix_of(keyspace) if keyspace else context.namespace) + context.encoding.decode(
+        prefix, "--prefix"
+    )
 
 
 def optional_time_ms(option: str, text: str | None) -> int | None:

@@ -10,26 +10,31 @@ import errno
 import functools
 import inspect
 import os
+import re
 import traceback
 from collections.abc import Callable, Generator
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, get_type_hints
+from urllib.parse import quote
 
 import typer
 
 from kvctl.cli.errors import CliError, ExitCode, not_installed, usage
-from kvctl.cli.output import Encoding, Output, Result, show, wide_output
+from kvctl.cli.output import Encoding, Output, Result, note, show, wide_output
 from kvctl.cli.parser import Command, Group
 from kvctl.cli.stdio import STANDARD_OUTPUT, discard_output
 from kvctl.playground.current import last_playground, playground_endpoints
 
 if TYPE_CHECKING:
+    from kvclient.uri import ClusterUri
+    from kvcommon.credentials import Credentials
     from kvctl.remote.admin import Admin
 
 DEFAULT_ENDPOINT = "127.0.0.1:7401"
+URL_VARIABLES = ("KVCTL_ENDPOINTS", "KVCLIENT_URL")
 TIMEOUT_S = 5.0
 PAUSE_MS = 300
 OPTIONS = "Common options"
@@ -63,17 +68,18 @@ EndpointsOption = Annotated[
     _common_option(
         "--endpoints",
         "-e",
-        metavar="HOST:PORT,...",
-        help="Nodes to connect to. Default: KVCTL_ENDPOINTS, then the playground started last, "
-        "then 127.0.0.1:7401.",
+        metavar="URL",
+        help="The cluster, as HOST:PORT,... or kv://HOST:PORT,.../NAMESPACE. Default: KVCTL_ENDPOINTS, "
+        "KVCLIENT_URL, the playground started last, or 127.0.0.1:7401.",
     ),
 ]
 
 
-def _use_credentials(directory: Path | None) -> None:
+def _use_credentials(directory: Path | None) -> Path | None:
     """Export the directory to the environment, where all channels and child processes read it."""
     if directory is not None:
         os.environ["KVCLIENT_CREDENTIALS"] = str(directory.absolute())
+    return directory
 
 
 CredentialsOption = Annotated[
@@ -82,7 +88,7 @@ CredentialsOption = Annotated[
         "--credentials",
         metavar="DIR",
         callback=_use_credentials,
-        help="Directory with ca.crt and a certificate or token. Default: KVCLIENT_CREDENTIALS.",
+        help="Directory with ca.crt and a certificate or token. Default: the URL's, or KVCLIENT_CREDENTIALS.",
     ),
 ]
 DirOption = Annotated[
@@ -121,6 +127,7 @@ class Context:
     output: Output = Output.TABLE
     timeout_option_s: float | None = None
     encoding: Encoding = Encoding.TEXT
+    credentials: Path | None = None
 
     @property
     def as_json(self) -> bool:
@@ -129,30 +136,97 @@ class Context:
 
     @property
     def timeout_s(self) -> float:
-        """The timeout of the command in seconds."""
-        return self.timeout_option_s or TIMEOUT_S
+        """The timeout of the command in seconds: --timeout, or else that of the URL."""
+        if self.timeout_option_s:
+            return self.timeout_option_s
+        return self._settings.timeout if self.url_source and "timeout=" in self.url else TIMEOUT_S
 
     @property
-    def endpoints(self) -> list[str]:
-        """The addresses to connect to.
-
-        The sources are, in order: --endpoints, --dir, KVCTL_ENDPOINTS, the playground started last, and
-        `DEFAULT_ENDPOINT`.
-        """
+    def url_source(self) -> str:
+        """The option or the variable that names the cluster, or "" for a playground or the default."""
         if self.endpoints_option:
-            return parse_endpoints(self.endpoints_option, "--endpoints")
-        if self.playground is not None:
-            return playground_endpoints(self.playground)
-        if from_environment := os.environ.get("KVCTL_ENDPOINTS"):
-            return parse_endpoints(from_environment, "KVCTL_ENDPOINTS")
-        return [DEFAULT_ENDPOINT]
+            return "--endpoints"
+        variables = () if self.directory else URL_VARIABLES
+        return next((name for name in variables if os.environ.get(name, "").strip()), "")
 
     @property
     def playground(self) -> Path | None:
         """The directory of the selected playground, or None if the command does not target one."""
-        if self.endpoints_option:
-            return None
-        return self.directory or (None if os.environ.get("KVCTL_ENDPOINTS") else last_playground())
+        return None if self.url_source else self.directory or last_playground()
+
+    @property
+    def url(self) -> str:
+        """The URL of the cluster, for the SDK.
+
+        The sources are, in order: --endpoints, --dir, the `URL_VARIABLES`, the playground started last, and
+        `DEFAULT_ENDPOINT`. Only the first of them counts, so a namespace never applies to another cluster.
+        """
+        if source := self.url_source:
+            text = (self.endpoints_option or os.environ[source]).strip(", \t\r\n")
+        else:
+            playground = self.playground
+            text = ",".join(playground_endpoints(playground)) if playground else DEFAULT_ENDPOINT
+        if self.credentials and "credentials=" in text:  # The last value of a setting applies.
+            text += f"&credentials={quote(os.fsencode(self.credentials.absolute()))}"
+        return text if "://" in text else f"kv://{text}"
+
+    @property
+    def uri(self) -> ClusterUri:
+        """The parsed `url`. Its credentials apply to all channels that are opened afterwards."""
+        uri = self._parse(None)
+        _use_credentials(uri.credentials.directory)
+        return uri
+
+    @property
+    def endpoints(self) -> list[str]:
+        """The addresses to connect to."""
+        return list(self.uri.endpoints)
+
+    @functools.cached_property
+    def namespace(self) -> bytes:
+        """The prefix that the URL gives to all keys."""
+        return self._settings.namespace if self.url_source else b""
+
+    @property
+    def namespace_text(self) -> str:
+        """The namespace and its source, for messages."""
+        return f"the namespace '{Encoding.TEXT.encode(self.namespace)}' of {self.url_source}"
+
+    @property
+    def _settings(self) -> ClusterUri:
+        """The parsed `url` without credentials, which a command that reads only files does not need."""
+        from kvcommon.credentials import NO_CREDENTIALS
+
+        return self._parse(NO_CREDENTIALS)
+
+    def _parse(self, credentials: Credentials | None) -> ClusterUri:
+        from kvclient.errors import InvalidArgument
+        from kvclient.uri import parse_uri
+
+        try:
+            return parse_uri(self.url, credentials)
+        except InvalidArgument as error:
+            if not self.url_source or error.metadata.get("field") == "credentials":
+                raise usage(error.message) from None
+            message, _, right = error.message.removeprefix("uri: ").partition("; write ")
+            raise usage(f"{self.url_source}: {message}", right and f"write {right}") from None
+
+    def without_namespace(self) -> Context:
+        """Return these options for the whole cluster."""
+        if not self.namespace:
+            return self
+        return replace(self, endpoints_option=re.sub(r"^(kv://[^/?]*)[^?]*", r"\1", self.url))
+
+    def ignore_namespace(self, reason: str) -> None:
+        """Tell the user that the command is not limited to the namespace, if there is one."""
+        if self.namespace:
+            note(f"{self.namespace_text} does not apply, because {reason}")
+
+    def reject_namespace(self, reason: str) -> None:
+        """Raise a usage error if there is a namespace. This is for changes that would reach beyond it."""
+        if self.namespace:
+            hint = f"to act on the whole cluster, pass --endpoints {self.without_namespace().url}"
+            raise usage(f"{self.namespace_text} cannot be used, because {reason}", hint)
 
     def admin(self) -> Admin:
         """Return an admin client for the cluster, to be used as a context manager."""
@@ -162,17 +236,17 @@ class Context:
 
 
 def parse_endpoints(text: str, source: str) -> list[str]:
-    """Parse "host:port,host:port" with an optional kv:// prefix. Errors name `source` as the origin."""
+    """Parse the "host:port,host:port" of new nodes or of etcd. Errors name `source` as the origin."""
     from kvcommon.addresses import InvalidAddress, host_and_port, reject_password
 
-    endpoints = [part.strip() for part in text.removeprefix("kv://").split(",") if part.strip()]
+    endpoints = [part.strip() for part in text.split(",") if part.strip()]
     try:
         reject_password(text)
         endpoints = [host_and_port(part) for part in endpoints]
     except InvalidAddress as error:
         raise usage(f"{source}: {error.reason}", error.instead) from None
     if not endpoints:
-        raise usage(f"{source} contains no endpoint", "for example --endpoints 127.0.0.1:7401,127.0.0.1:7402")
+        raise usage(f"{source} contains no endpoint", "write HOST:PORT")
     return endpoints
 
 
@@ -191,6 +265,7 @@ def merge(root: Context, options: dict[str, Any]) -> Context:
         output=options.get("output") or root.output,
         timeout_option_s=options["timeout"] or root.timeout_option_s,
         encoding=encoding,
+        credentials=options["credentials"] or root.credentials,
     )
 
 
@@ -333,6 +408,6 @@ LimitOption = Annotated[
 PauseOption = Annotated[
     int,
     typer.Option(
-        "--pause-ms", min=1, max=1_000, help="Maximum time in milliseconds to pause commits for the snapshot."
+        "--pause-ms", min=1, max=1_000, metavar="MS", help="Maximum time to pause commits for the snapshot."
     ),
 ]

@@ -1,4 +1,4 @@
-"""Adapts typer's parser: usage errors are printed like all other errors, and -5 is an argument."""
+"""Adapts typer's parser: usage errors look like all other errors, -5 is an argument, and 30s a duration."""
 
 from __future__ import annotations
 
@@ -12,12 +12,57 @@ from collections.abc import Container, Sequence
 from typing import Any
 
 import typer
+from typer._click.types import FloatRange, IntParamType
 from typer.core import TyperCommand, TyperGroup, TyperOption
 
+from kvcommon.times import duration_s_of
 from kvctl.cli.errors import ExitCode, usage
+from kvctl.cli.guesses import hint_for, misread_option
 
 _NEGATIVE_NUMBER = re.compile(r"-\.?[0-9]")
 """Matches the start of a negative number. No option begins with a digit."""
+_SIMILAR_NAMES = re.compile(r" (Did you mean|\(Possible options:) .*")
+"""Matches typer's suggestions, which go by spelling and would contradict a hint that goes by meaning."""
+UNITS = {
+    "MS": ("milliseconds", 0.001),
+    "SECONDS": ("seconds", 1),
+    "HOURS": ("hours", 3600),
+    "DAYS": ("days", 86_400),
+}
+"""The metavars that make a numeric parameter a duration, each with its unit's name and length in seconds."""
+
+
+class Duration(FloatRange):
+    """The type of a number in one of the `UNITS`, which may also be written with units, as in 1h30m."""
+
+    def __init__(self, number: Any, metavar: str) -> None:
+        super().__init__(getattr(number, "min", None), getattr(number, "max", None))
+        self._is_whole = isinstance(number, IntParamType)
+        self._unit, self._unit_s = UNITS[metavar]
+
+    def convert(self, value: Any, param: Any, ctx: Any) -> float:
+        text = str(value)
+        if (seconds := duration_s_of(text.removeprefix("-"))) is not None:
+            number = round(seconds / self._unit_s, 12) * (-1 if text.startswith("-") else 1)
+        else:
+            try:
+                number = float(text)
+            except ValueError:
+                self.fail(f"{text!r} is not a number of {self._unit} or a duration such as 30s.", param, ctx)
+        if (self.min is not None and number < self.min) or (self.max is not None and number > self.max):
+            self.fail(f"{text} is not in the range {self._describe_range()} {self._unit}.", param, ctx)
+        if self._is_whole and not (math.isfinite(number) and round(number, 6).is_integer()):
+            self.fail(f"{text} is not a whole number of {self._unit}.", param, ctx)
+        return round(number) if self._is_whole else number
+
+    def _describe_range(self) -> str:
+        return "" if self.min is None and self.max is None else super()._describe_range()
+
+
+def _accept_durations(parameters: list[Any]) -> None:
+    for parameter in parameters:
+        if parameter.metavar in UNITS:
+            parameter.type = Duration(parameter.type, parameter.metavar)
 
 
 def _without_flag_types(parameters: list[Any]) -> list[Any]:
@@ -39,6 +84,10 @@ def _reject_nan(ctx: Any) -> None:
 class Group(TyperGroup):
     """A group of commands whose help shows no type for flags."""
 
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings)
+        _accept_durations(self.params)
+
     def get_params(self, ctx: Any) -> list[Any]:
         return _without_flag_types(super().get_params(ctx))
 
@@ -49,6 +98,10 @@ class Group(TyperGroup):
 
 class Command(TyperCommand):
     """A command that accepts negative numbers as arguments, as in `kvctl incr stock -1 --min 0`."""
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings)
+        _accept_durations(self.params)
 
     def get_params(self, ctx: Any) -> list[Any]:
         return _without_flag_types(super().get_params(ctx))
@@ -138,6 +191,8 @@ class Program(Group):
         """Run the command line and exit the process."""
         arguments = list(sys.argv[1:] if args is None else args)
         try:
+            if option := misread_option(arguments):
+                raise typer.TyperException(f"No such option: {option}" + " HOST" * (option == "-h"))
             sys.exit(super().main(arguments, **extra | {"standalone_mode": False}) or 0)
         except typer.Abort:
             sys.exit(int(ExitCode.INTERRUPTED))
@@ -145,7 +200,10 @@ class Program(Group):
             # The message is empty if typer has printed the help instead.
             if message := error.format_message():
                 context = getattr(error, "ctx", None)
-                hint = f"see {context.command_path if context else 'kvctl'} --help"
+                if hint := hint_for(arguments, message):
+                    message = _SIMILAR_NAMES.sub("", message)
+                else:
+                    hint = f"see {context.command_path if context else 'kvctl'} --help"
                 usage(message, hint).print(wants_json(arguments))
             sys.exit(int(ExitCode.USAGE))
 

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 
 import typer
 
-from kvcommon.times import time_text
+from kvcommon.times import DAY_MS, time_text
 from kvctl.cli.errors import ExitCode, not_found, usage
 from kvctl.cli.options import SECURITY, Context, app, command, command_group
 from kvctl.cli.output import Notice, Part, Result
@@ -26,6 +26,7 @@ users = command_group("user", SECURITY, "Manage users and their roles.")
 tokens = command_group(
     "token", SECURITY, "Manage bearer tokens, which authenticate users without a certificate."
 )
+HAS_FULL_KEYS = "the prefixes of a role are those of full keys"
 
 
 def _call_access(context: Context, method: str, **fields: Any) -> Any:
@@ -79,6 +80,7 @@ def _permissions_json(context: Context, role: Any) -> dict[str, Any]:
 @command(app, "whoami", panel=SECURITY, takes_bytes=True)
 def whoami(context: Context) -> Result:
     """Show your authenticated identity and your permissions."""
+    context.ignore_namespace(HAS_FULL_KEYS)
     found = _call_access(context, "WhoAmI")
     until = f", until {time_text(found.expires_ms)}" if found.expires_ms else ""
     data = {
@@ -122,6 +124,8 @@ def set_role(
 
     The built-in role admin has every permission.
     """
+    if read or write or lock:
+        context.reject_namespace(HAS_FULL_KEYS)
     reads = [context.encoding.decode(prefix, "PREFIX") for prefix in read or ()]
     writes = [context.encoding.decode(prefix, "PREFIX") for prefix in write or ()]
     writes += [
@@ -149,6 +153,7 @@ def delete_role(context: Context, name: Name) -> Result:
 @command(roles, "list", "ls", takes_bytes=True)
 def list_roles(context: Context) -> Result:
     """List the roles and their permissions."""
+    context.ignore_namespace(HAS_FULL_KEYS)
     found = _call_access(context, "ListAccess").rules.roles
     rows = [[role.name, *_permissions_row(context, role)] for role in found]
     table = Table(["role", "reads", "writes", "privileges"], rows)
@@ -262,7 +267,9 @@ def list_users(context: Context) -> Result:
 def new_token(
     context: Context,
     user: Annotated[str, typer.Argument(metavar="USER", help="User that the token authenticates.")],
-    days: Annotated[int, typer.Option("--days", min=1, max=3650, help="Lifetime of the token in days.")] = 90,
+    days: Annotated[
+        float, typer.Option("--days", min=0.0001, max=3650, metavar="DAYS", help="Lifetime of the token.")
+    ] = 90,
 ) -> Result:
     """Create a token and print it.
 
@@ -271,7 +278,7 @@ def new_token(
     name = secrets.token_hex(6)
     token = f"kvt_{name}_{secrets.token_hex(32)}"
     now_ms = int(time.time() * 1000)
-    known = {"id": name, "user": user, "created_ms": now_ms, "expires_ms": now_ms + days * 86_400_000}
+    known = {"id": name, "user": user, "created_ms": now_ms, "expires_ms": now_ms + round(days * DAY_MS)}
     result = _change(context, token, add_token={**known, "sha256": hashlib.sha256(token.encode()).digest()})
     return Result({**result.data, **known, "token": token}, result.parts)
 

@@ -58,6 +58,7 @@ DELTA_STEP_TIMEOUT_S = 3.0
 """A delta is cheap to take again, so it does not wait long for a node that has failed."""
 PREFIXES_SHOWN_MAX = 50
 PREFIXES_MAX = 100_000
+HAS_ALL_KEYS = "a backup contains all keys of the cluster"
 
 group = command_group(
     "backup",
@@ -112,6 +113,7 @@ def save(
     """
     from kvcommon.backup_encryption import Encryption
 
+    context.ignore_namespace(HAS_ALL_KEYS)
     public_keys = _public_keys(encrypt_to)
     with backup_errors():
         job = _Job(context, rate, pause_ms, Encryption(public_keys) if public_keys else None)
@@ -155,6 +157,7 @@ def follow(
     from kvctl.recovery.follower import Follower
     from kvctl.remote.backup_stream import BackupStream, record_backup
 
+    context.ignore_namespace(HAS_ALL_KEYS)
     interval_ms = parse_duration_ms("--interval", interval)
     if not INTERVAL_MS_MIN <= interval_ms <= INTERVAL_MS_MAX:
         raise usage(
@@ -407,6 +410,7 @@ def keys_(
     from kvcommon.backup_merge import rows_of, temporary_database
 
     selected = native_prefix(context, prefix, keyspace)
+    namespace = context.namespace
     encoding = context.encoding
     with (
         opened(context, source, optional_time_ms("--at", at), identity) as (_, backup),
@@ -415,8 +419,12 @@ def keys_(
         database.execute("CREATE TABLE found (key PRIMARY KEY, value, ttl_ms)")
         with track_progress("Reading", "key", context.as_json, is_logged=True) as progress:
             for chunk in _counted(backup, progress, set()):
-                rows = (row for row in rows_of(chunk) if row.key.startswith(selected))
-                found = ((row.key, row.value * context.as_json, row.ttl_ms) for row in rows)
+                rows = (
+                    row for row in rows_of(chunk) if row.key.startswith(selected) and row.key != namespace
+                )
+                found = (
+                    (row.key.removeprefix(namespace), row.value * context.as_json, row.ttl_ms) for row in rows
+                )
                 database.executemany("INSERT INTO found VALUES (?, ?, ?)", found)
         for key, value, ttl_ms in database.execute("SELECT * FROM found ORDER BY key"):
             data = encoding.json_field("key", key) | encoding.json_field("value", value)
@@ -462,14 +470,18 @@ def size_(
     names = [name for name in (*largest, selected) if name in keys]
     rows = [
         (
-            "(others)" if name == selected else context.encoding.encode(name),
+            "(others)" if name == selected else context.encoding.encode(name.removeprefix(context.namespace)),
             f"{keys[name]:,}",
             size_text(sizes[name]),
         )
         for name in names
     ]
     prefixes = [
-        {**context.encoding.json_field("prefix", name), "keys": keys[name], "size_bytes": sizes[name]}
+        {
+            **context.encoding.json_field("prefix", name.removeprefix(context.namespace)),
+            "keys": keys[name],
+            "size_bytes": sizes[name],
+        }
         for name in names
     ]
     taken = time_text(backup.header.taken_ms)
@@ -557,7 +569,7 @@ def _log_lines(
     text = f"{time_text(taken_ms)}  {counts['put']:>7,} put  {counts['delete']:>7,} deleted"
     parts: list[Part] = [verbatim(f"{text}  before: --at {time_text(previous_ms)}")]
     if has_keys:
-        ordered = sorted(changes.items())
+        ordered = sorted((key.removeprefix(context.namespace), kind) for key, kind in changes.items())
         data["changes"] = [
             {**context.encoding.json_field("key", key), "change": kind} for key, kind in ordered
         ]

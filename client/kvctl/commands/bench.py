@@ -29,6 +29,7 @@ CLOSED_LOOP_CONCURRENCY = 64
 """The default --concurrency of a closed loop."""
 OPEN_LOOP_CONCURRENCY = 1_024
 """The default --concurrency of an open loop."""
+DURATION_S = 10.0
 KEYS = 10_000
 PREFIX = "bench/"
 SAMPLE_RATIO = 0.01
@@ -87,9 +88,9 @@ def bench(
         Arrivals, _load_option("--arrivals", help="How operations are spaced in time with --rate.")
     ] = Arrivals.POISSON,
     duration: Annotated[
-        str | None,
+        float | None,
         _load_option(
-            "--duration", metavar="TIME", help="How long to measure, such as 500ms or 2min (default: 10s)."
+            "--duration", metavar="SECONDS", help="How long to measure, such as 500ms or 2min (default: 10s)."
         ),
     ] = None,
     operations: Annotated[
@@ -102,8 +103,9 @@ def bench(
         ),
     ] = None,
     warmup: Annotated[
-        str, _load_option("--warmup", metavar="TIME", help="How long to run the load before measuring.")
-    ] = "1s",
+        float,
+        _load_option("--warmup", min=0, metavar="SECONDS", help="How long to run the load before measuring."),
+    ] = 1,
     mix: Annotated[
         str,
         _load_option(
@@ -176,8 +178,11 @@ def bench(
         ),
     ] = 1,
     transport: Annotated[
-        Transport, _generator_option("--transport", help="gRPC implementation of the clients.")
-    ] = Transport.KVWIRE,
+        Transport | None,
+        _generator_option(
+            "--transport", help="gRPC implementation of the clients (default: the URL's, or kvwire)."
+        ),
+    ] = None,
     hdr: Annotated[
         Path | None,
         _results_option(
@@ -187,11 +192,11 @@ def bench(
         ),
     ] = None,
     interval: Annotated[
-        str,
+        float,
         _results_option(
-            "--interval", metavar="TIME", help="Length of the intervals in --hdr and --timeline."
+            "--interval", metavar="SECONDS", help="Length of the intervals in --hdr and --timeline."
         ),
-    ] = "1s",
+    ] = 1,
     traces: Annotated[
         Path | None,
         _results_option("--traces", metavar="FILE", help="Write client spans to FILE as OTLP JSON lines."),
@@ -216,7 +221,7 @@ def bench(
     throughput. With --rate, operations start on a fixed schedule, and latency is measured from the scheduled
     start to avoid coordinated omission. Ctrl-C stops the run early and prints the results so far.
     """
-    from kvctl.bench.plan import Plan, check, parse_duration, parse_mix, parse_sizes
+    from kvctl.bench.plan import Plan, check, parse_mix, parse_sizes
 
     if operations is not None and duration is not None:
         raise usage("--duration and --operations cannot be combined")
@@ -224,17 +229,18 @@ def bench(
         raise usage("--sample-ratio needs --traces FILE")
     if timeline and not context.as_json:
         raise usage("--timeline needs -o json")
+    uri = context.uri
     size_min, size_max = parse_sizes(value_size)
     plan = Plan(
-        endpoints=tuple(context.endpoints),
-        transport=transport.value,
+        url=context.url,
+        transport=transport.value if transport else uri.transport,
         timeout_s=context.timeout_s,
         rate=rate,
         arrivals=arrivals.value,
         concurrency=concurrency or (CLOSED_LOOP_CONCURRENCY if rate is None else OPEN_LOOP_CONCURRENCY),
-        duration_s=math.inf if operations is not None else parse_duration(duration or "10s", "--duration"),
+        duration_s=math.inf if operations is not None else DURATION_S if duration is None else duration,
         operations=operations,
-        warmup_s=parse_duration(warmup, "--warmup"),
+        warmup_s=warmup,
         processes=processes,
         clients=clients,
         mix=parse_mix(mix),
@@ -251,7 +257,7 @@ def bench(
         load=load,
         clean=clean,
         seed=seed,
-        interval_s=parse_duration(interval, "--interval"),
+        interval_s=interval,
         traces="" if traces is None else str(traces.absolute()),
         sample_ratio=SAMPLE_RATIO if sample_ratio is None else sample_ratio,
     )

@@ -32,13 +32,14 @@ Hosts = Annotated[
     typer.Option("--host", help="Additional host name or address of the node, for tools such as grpcurl."),
 ]
 Days = Annotated[
-    int,
+    float,
     typer.Option(
         "--days",
+        metavar="DAYS",
         min=0,
         max=3650,
         show_default=False,
-        help="Lifetime of the certificate in days (default: one year).",
+        help="Lifetime of the certificate (default: one year).",
     ),
 ]
 IssuerFile = Annotated[

@@ -91,6 +91,7 @@ group = command_group("etcd", CLUSTER, "Manage the keyspaces that serve etcd's A
 def _open_keyspace(context: Context, name: str, patience_s: float = 0) -> Iterator[KeyspaceClient]:
     from kvctl.remote.keyspaces import KeyspaceClient
 
+    context.reject_namespace("a keyspace is outside it")
     with context.admin() as admin:
         yield KeyspaceClient(admin, name, patience_s)
 

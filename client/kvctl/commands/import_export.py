@@ -95,7 +95,9 @@ def _items(context: Context, prefix: bytes, pause_ms: int) -> Generator[tuple[It
     from kvctl.remote.backup_stream import BackupStream
 
     try:
-        stream = BackupStream(context, BeginBackupRequest(prefix=prefix, hold_ms=pause_ms))
+        stream = BackupStream(
+            context, BeginBackupRequest(prefix=context.namespace + prefix, hold_ms=pause_ms)
+        )
     except CliError as failure:
         if failure.reason not in SNAPSHOT_REQUIREMENTS:
             raise
@@ -110,8 +112,11 @@ def _items(context: Context, prefix: bytes, pause_ms: int) -> Generator[tuple[It
 
     def of_shard(shard: int) -> Iterator[tuple[Item, int]]:
         for chunk in stream.read_shard(shard):
-            items = map(Item, chunk.keys, chunk.values, (ttl_ms / 1000 or None for ttl_ms in chunk.ttls_ms))
-            yield from zip(items, chunk.leases or [0] * len(chunk.keys), strict=True)
+            keys = (key.removeprefix(context.namespace) for key in chunk.keys)
+            items = map(Item, keys, chunk.values, (ttl_ms / 1000 or None for ttl_ms in chunk.ttls_ms))
+            leased = zip(items, chunk.leases or [0] * len(chunk.keys), strict=True)
+            # The key that equals the namespace's prefix is not in the namespace.
+            yield from ((item, lease) for item, lease in leased if item.key)
 
     with stream:
         yield from heapq.merge(*map(of_shard, stream.shards))

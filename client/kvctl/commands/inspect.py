@@ -20,6 +20,7 @@ from kvctl.cli.options import CLUSTER, Context, LimitOption, app, command
 from kvctl.cli.output import Notice, Part, Result, note
 from kvctl.cli.table import Table
 from kvctl.cli.time_args import Bounds
+from kvctl.remote.store import open_client
 from kvctl.trace_sources import SinceOption, UntilOption, bounds_of
 
 if TYPE_CHECKING:
@@ -31,16 +32,14 @@ KeyArgument = Annotated[str, typer.Argument(metavar="KEY", help="Key to locate."
 @command(app, "locate", takes_bytes=True, panel=CLUSTER)
 def locate(context: Context, key: KeyArgument) -> Result:
     """Show the shard that holds a key, with its leader and replicas."""
-    from kvapi.v1 import cluster_pb2
-
-    request = cluster_pb2.LocateRequest(key=context.encoding.decode(key, "KEY"))
-    with context.admin() as admin:
-        _, response = admin.any(lambda stub, timeout_s: stub.Locate(request, timeout=timeout_s))
-    shown = context.encoding.encode(request.key)
+    name = context.encoding.decode(key, "KEY")
+    with open_client(context) as client:
+        response = client.locate(name)
+    shown = context.encoding.encode(name)
     rows = [[shown, response.shard, response.leader or "none", ", ".join(response.replicas), response.epoch]]
     headers = ["key", "shard", "leader", "replicas", "epoch"]
     table = Table(headers, rows, right="shard epoch", wide="epoch", data="key")
-    return Result(context.encoding.json_field("key", request.key) | message_json(response), [table])
+    return Result(context.encoding.json_field("key", name) | asdict(response), [table])
 
 
 @command(app, "liveness", panel=CLUSTER)
@@ -126,7 +125,7 @@ def superseded(context: Context, shard: ShardOption = None, limit: LimitOption =
     from kvctl.activity.superseded import fetch_superseded
 
     with context.admin() as admin:
-        found = fetch_superseded(admin, limit, shard)
+        found = fetch_superseded(admin, limit, shard, context.namespace)
     data = [
         context.encoding.json_field("key", write.key)
         | {name: value for name, value in asdict(write).items() if name != "key"}
@@ -147,6 +146,8 @@ def superseded(context: Context, shard: ShardOption = None, limit: LimitOption =
     ]
     headers = ["written", "shard", "key", "operation", "revision", "reason", "superseded by"]
     title = f"{found.total} superseded since the shards were created"
+    if context.namespace:
+        title += ", in all namespaces"
     table = Table(
         headers,
         rows,

@@ -5,6 +5,7 @@ Only results go to standard output. Details on how a request was served go to st
 
 from __future__ import annotations
 
+import shlex
 import sys
 import time
 from collections import deque
@@ -125,6 +126,17 @@ def _value(context: Context, text: str) -> bytes:
     return read_input() if text == "-" else context.encoding.decode(text, "VALUE")
 
 
+def _piped_value() -> bytes:
+    # An empty input is an error, because `kvctl put KEY $UNSET` in a script would otherwise erase the value.
+    is_terminal = sys.stdin is not None and sys.stdin.isatty()
+    if is_terminal or not (data := read_input()):
+        raise usage(
+            f"VALUE is missing, and standard input is {'a terminal' if is_terminal else 'empty'}",
+            "use kvctl put KEY VALUE, or kvctl put KEY < FILE; kvctl put KEY '' writes an empty value",
+        )
+    return data
+
+
 def _write_result(context: Context, key: bytes, result: Any, text: str = "", **more: Any) -> Result:
     """Return the result of a put, delete or increment.
 
@@ -149,7 +161,12 @@ def _write_result(context: Context, key: bytes, result: Any, text: str = "", **m
 def put(
     context: Context,
     key: KeyArgument,
-    value: ValueArgument,
+    value: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="[VALUE]", help="Value of at most 1.5 MiB. Default, or with -: standard input."
+        ),
+    ] = None,
     ttl: TtlOption = None,
     keep_ttl: KeepTtlOption = None,
     consistency: WriteConsistencyOption = WriteConsistency.STRONG,
@@ -157,9 +174,12 @@ def put(
     if_revision: RevisionOption = None,
     session: SessionOption = None,
 ) -> Result:
-    """Write a key."""
+    """Write a key.
+
+    Without VALUE, it stores the exact bytes of a pipe or a file, including a final newline.
+    """
     name = context.encoding.decode(key, "KEY")
-    data = _value(context, value)
+    data = _piped_value() if value is None else _value(context, value)
     with open_client(context) as client, _session(client, session) as target:
         result = target.put(
             name,
@@ -231,7 +251,7 @@ def _keyspace_of(context: Context, key: bytes) -> Iterator[tuple[KeyspaceClient,
     """Yield a client of the keyspace that a native key belongs to, and the key's name in that keyspace."""
     from kvctl.remote.keyspaces import KeyspaceClient
 
-    parts = split_key(key)
+    parts = split_key(context.namespace + key)
     if parts is None:
         raise usage(
             f"key '{context.encoding.encode(key)}' is not in a keyspace, and only keyspaces keep a history",
@@ -245,7 +265,7 @@ def _version_in_keyspace(
     context: Context, key: bytes, found: Value, consistency: ReadConsistency
 ) -> EtcdKeyValue | None:
     """Return `found` with the revisions of its keyspace, or None if they are unknown or will not be shown."""
-    if split_key(key) is None or not (context.as_json or sys.stderr.isatty()):
+    if split_key(context.namespace + key) is None or not (context.as_json or sys.stderr.isatty()):
         return None
     # The value has been read, so the command succeeds even if no such keyspace exists.
     with suppress(CliError), _keyspace_of(context, key) as (keyspace, name):
@@ -339,6 +359,8 @@ def delete(
             raise usage("--acks and --if-revision apply to a single key", "run kvctl del for each key")
         with open_client(context) as client, _session(client, session) as target:
             deleted = target.delete_many([name, *others], consistency=consistency.value)
+        if len(keys) == 2 and deleted in (0, 1):  # In etcdctl, two keys are the ends of a range.
+            note("kvctl del deletes the named keys, and not the range between them; see --prefix")
         if not isinstance(deleted, int):
             summary = f"deleted  about {count_text(deleted.estimate, 'key')}"
             return Result({"deleted": deleted.estimate, "exact": False}, [summary])
@@ -581,6 +603,8 @@ def range_(
             token = response.next_page_token
             if not token or (not show_all and len(items) >= limit):
                 break
+    if not items and prefix.endswith("*"):
+        note(f"PREFIX is not a pattern; did you mean kvctl range {shlex.quote(prefix.rstrip('*'))}?")
     return _range_result(context, items, token, keys_only)
 
 

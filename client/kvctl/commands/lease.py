@@ -61,6 +61,7 @@ def revoke(
     The holder notices only at its next renewal, so until then a lock may have two holders. Stop the holder's
     process first. Exits with code 1 if the lease does not exist.
     """
+    context.ignore_namespace("a lease may have keys in any namespace")
     with open_client(context) as client:
         if not client.revoke_lease(lease):
             raise not_found(f"lease {lease} has expired or does not exist", "see kvctl lease list")

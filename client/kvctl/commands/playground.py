@@ -9,6 +9,7 @@ import os
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -68,6 +69,11 @@ def open_playground(context: Context) -> Playground:
             hint="start one with kvctl cluster up, or specify its directory with --dir DIR",
         )
     return Playground(directory)
+
+
+def _only(playground: Playground, context: Context) -> Context:
+    """Return the options for the playground's own nodes, whichever cluster a URL may name."""
+    return replace(context, endpoints_option=None, directory=playground.directory)
 
 
 def node_json(node: Node) -> dict[str, Any]:
@@ -183,7 +189,7 @@ def up(
             "could not save this playground as the default; to use it, run: "
             f"export KVCTL_ENDPOINTS={','.join(playground.endpoints)}"
         )
-    etcd_notices = _serve_etcd(playground, context.timeout_s)
+    etcd_notices = _serve_etcd(playground, _only(playground, context).timeout_s)
     seconds = time.monotonic() - began
     non_members = playground.non_members()
     started = [name for name in started if name not in non_members]
@@ -211,6 +217,8 @@ def up(
     notices += etcd_notices
     if (added or transport or etcd is not None) and len(started) + len(non_members) < len(playground.names):
         notices.append("restart the running nodes to apply the new settings: kvctl cluster restart")
+    if variable := Context().url_source:
+        notices.append(f"{variable} is set, so other commands use this playground only with --dir")
     notices.append(
         "try: kvctl put greeting hello    watch it: kvctl ui    "
         f"stop it: kvctl cluster down --dir {_short_path(playground.directory)}"
@@ -280,6 +288,7 @@ def add(
     from kvctl.split_advice import advice_after_add
 
     playground = open_playground(context)
+    context = _only(playground, context)
     timeout_s = context.timeout_option_s or SERVE_TIMEOUT_S
     began = time.monotonic()
     with spinner("Starting a new node …", context.as_json):
@@ -353,6 +362,7 @@ def remove(
     If the node is no longer a member, as after kvctl node remove, only its files are deleted.
     """
     playground = open_playground(context)
+    context = _only(playground, context)
     playground.node(name)
     began = time.monotonic()
     with spinner(f"Removing {name} …", context.as_json):
@@ -464,7 +474,7 @@ def resume(context: Context, names: NamesArgument) -> Results:
 def status(context: Context) -> Result:
     """Show the process state and the status of each node in the playground."""
     playground = open_playground(context)
-    statuses = playground.status(min(context.timeout_s, 2.0))
+    statuses = playground.status(min(_only(playground, context).timeout_s, 2.0))
     shards = playground.current_shards()
     data = {
         "directory": str(playground.directory),

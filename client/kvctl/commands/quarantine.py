@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from kvcommon.namespaces import key_in
 from kvctl.cli.errors import usage
 from kvctl.cli.files import open_output, output_name
 from kvctl.cli.format import count_text
@@ -39,9 +40,10 @@ def export(
         for shard in quarantine.shards:
             last: dict[bytes, QuarantinedWrite] = {}
             for write in quarantine.writes(shard):
-                counts["writes"] += 1
-                if write.hlc >= last.get(write.key, write).hlc:
-                    last[write.key] = write
+                if key := key_in(context.namespace, write.key):
+                    counts["writes"] += 1
+                    if write.hlc >= last.get(key, write).hlc:
+                        last[key] = write
             for key, write in sorted(last.items()):
                 if write.deletion:
                     counts["deleted"] += 1
@@ -73,6 +75,7 @@ def discard(
     """
     from kvctl.remote.quarantine import QuarantineClient
 
+    context.reject_namespace("the command discards the quarantined writes of all keys")
     with context.admin() as admin:
         quarantine = QuarantineClient(admin)
         pages = {shard: quarantine.page(shard, limit=1) for shard in quarantine.shards}

@@ -295,7 +295,7 @@ def _listed(context: Context, plan: PlanFile, file: Path, title: str, state: Sta
     last = "action" if state is State.PLANNED else "reason"
     rows = [
         (
-            context.encoding.encode(change.key),
+            context.encoding.encode(change.key.removeprefix(context.namespace)),
             _value_text(context, change.before, change.before_expires_ms),
             _value_text(context, change.after, change.after_expires_ms),
             change.reason or change.action,
@@ -333,11 +333,12 @@ def apply_(
 
     states = TO_REVERSE if reverse else TO_APPLY
     with open_plan(file) as plan:
+        _check_namespace(context, plan, file)
         _check_cluster(context, plan.subject, file)
         total = sum(plan.counts()[state] for state in states)
         try:
             with (
-                open_client(context) as client,
+                open_client(context.without_namespace()) as client,
                 track_progress("Restoring", "key", context.as_json, is_logged=True) as progress,
             ):
                 written = apply(plan, client, states, lambda done: progress.advance_to(done, total))
@@ -364,6 +365,12 @@ def apply_(
         parts.append(verbatim(f"To undo this, run: kvctl restore apply {shlex.quote(str(file))} --reverse"))
     data = {"written": written, **{state.value: counts[state] for state in State}}
     return Result(data, parts, ExitCode.COMPARE_FAILED if has_failed else ExitCode.OK)
+
+
+def _check_namespace(context: Context, plan: PlanFile, file: Path) -> None:
+    """Refuse a plan that reaches beyond the URL's namespace. A plan stores full keys."""
+    if context.namespace and not all(each.key.startswith(context.namespace) for each in plan.changes(*State)):
+        context.reject_namespace(f"{file} has keys outside it")
 
 
 def _check_cluster(context: Context, subject: Subject, file: Path) -> None:
@@ -395,7 +402,9 @@ def show(
     """List every key of a plan with its state and both values, one per line. This needs no cluster."""
     encoding = context.encoding
     with open_plan(file) as plan:
-        for change in plan.changes(*([state] if state else State)):
+        _check_namespace(context, plan, file)
+        for stored in plan.changes(*([state] if state else State)):
+            change = stored._replace(key=stored.key.removeprefix(context.namespace))
             values = (change.before, change.after)
             shown = ("(missing)" if value is None else encoding.shorten(value) for value in values)
             cells = (change.state, change.action, encoding.encode(change.key), *shown, change.reason)

@@ -11,7 +11,7 @@ import typer
 from kvctl.cli.format import duration_text
 from kvctl.cli.format_status import failure_notes
 from kvctl.cli.options import CLUSTER, Context, OperationTimeout, Results, app, command
-from kvctl.cli.output import Encoding, Notice, Part, Result
+from kvctl.cli.output import Encoding, Notice, Part, Result, note
 from kvctl.cli.refresh import EveryOption, refresh_periodically
 from kvctl.cli.table import Table
 
@@ -38,9 +38,12 @@ def top(
     """
     from kvctl.activity.top import measure_top
 
+    if context.namespace:
+        note(f"the keys are those of {context.namespace_text}; the totals and users are the whole cluster's")
+
     def fetch_result() -> Result:
         with context.admin() as admin:
-            found = measure_top(admin, limit)
+            found = measure_top(admin, limit, context.namespace)
         return Result(_top_json(context.encoding, found), _top_parts(context.encoding, found))
 
     return refresh_periodically(fetch_result, every) if watch or every else fetch_result()

@@ -39,6 +39,7 @@ COMPARATORS: dict[str, Callable[[Any, Any], Any]] = {
     "<": operator.lt,
     ">": operator.gt,
 }
+HAS_FULL_KEYS = "this command shows the transactions of the whole cluster, with their full keys"
 IdArgument = Annotated[
     str, typer.Argument(metavar="ID", help="Transaction id, as shown by kvctl txn list or kvctl txn run.")
 ]
@@ -249,6 +250,7 @@ def list_(
     from kvapi.v1 import cluster_pb2
     from kvctl.txn_report import keys_text, one_per_shard, state_name
 
+    context.ignore_namespace(HAS_FULL_KEYS)
     with context.admin() as admin:
         collected = _collect(admin, cluster_pb2.TransactionsRequest(shard=shard, ended=ended, limit=limit))
     reports = collected.reports if all_replicas else one_per_shard(collected.reports, collected.leaders)
@@ -298,6 +300,7 @@ def show(context: Context, transaction_id: IdArgument) -> Result:
     """
     from kvctl.txn_report import anchor_of, keys_text, merge_reports, start_hlc, state_name
 
+    context.ignore_namespace(HAS_FULL_KEYS)
     with context.admin() as admin:
         collected = _collect_transaction(admin, transaction_id)
     status = merge_reports(collected.reports, collected.leaders)

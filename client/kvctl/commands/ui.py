@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -44,8 +45,12 @@ def ui(
     has_cluster = not files or bool(context.endpoints_option or context.directory)
     # Another playground may become the default while the console runs, so the choice is made only once.
     playground = context.playground
-    endpoints = None if playground or not has_cluster else ",".join(context.endpoints)
-    context = Context(endpoints, playground, timeout_option_s=context.timeout_option_s or TIMEOUT_S)
+    context = replace(
+        context,
+        endpoints_option=context.endpoints_option if playground or context.url_source else context.url,
+        directory=playground,
+        timeout_option_s=context.timeout_option_s or TIMEOUT_S,
+    )
     may_write = has_cluster and (playground is not None if write is None else write)
     sources = Sources(context if has_cluster else None, files or [], may_write=may_write)
     with closing(sources), closing(Server(sources, port)) as server:

@@ -74,7 +74,8 @@ def watch(
     }
     with open_client(context) as client, client.watch(**options) as changes:
         if not context.as_json:
-            yield Result(parts=[Notice("watching; press Ctrl-C to stop", terminal_only=True)])
+            keys = f"the key '{prefix}'" if exact else f"all keys with the prefix '{prefix}'"
+            yield Result(parts=[Notice(f"watching {keys}; press Ctrl-C to stop", terminal_only=True)])
         for change in itertools.islice(_until_interrupted(changes), count):
             if context.as_json:
                 line = json.dumps(_change_json(context, change, changes.resume_token, explain))

@@ -23,13 +23,14 @@ from starlette.responses import HTMLResponse, PlainTextResponse, RedirectRespons
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
-from kvclient import CompareFailed
+from kvclient import Client, CompareFailed
 from kvcommon.keyspaces import split_key
+from kvcommon.namespaces import key_in
 from kvctl.cli.errors import CliError, ExitCode, not_found, usage
 from kvctl.cli.format import count_text
 from kvctl.cli.output import Encoding
 from kvctl.cli.time_args import Bounds, Period
-from kvctl.console import keys, latency, palette
+from kvctl.console import json_text, keys, latency, palette
 from kvctl.console.charts import cluster_charts, node_charts
 from kvctl.console.feed import WAIT_S_MAX
 from kvctl.console.overview import Nodes, headline_of, last_backup_of, nodes_of
@@ -91,6 +92,11 @@ class Fields(dict[str, bytes]):
         if not self[name].isdigit() or len(self[name]) > 19:
             raise usage(f"the form does not contain the {name}", "open the page again")
         return int(self[name])
+
+
+def _holds_json(client: Client, key: bytes) -> bool:
+    stored = client.get(key, timeout=CHANGE_TIMEOUT_S)
+    return stored is not None and not json_text.syntax_error(stored.value)
 
 
 class Visit:
@@ -290,11 +296,16 @@ class Visit:
                 read = partial(keys.browse, client, prefix, start, token=self._query["token"])
                 listing, is_stale = keys.read_best(read, self._has_leaders())
         except CliError as error:
-            cluster.identity.read()  # The page offers the prefixes that the user may read.
+            identity = cluster.identity.read().value  # The page offers the prefixes that the user may read.
+            readable = (
+                [key_in(self._sources.namespace, each) for each in identity.may.read] if identity else []
+            )
+            values["readable"] = list(filter(None, readable))
             return self._page("keys", listing=None, is_stale=False, error=error, **values)
         return self._page("keys", listing=listing, is_stale=is_stale, error=None, **values)
 
-    def key(self, status: int = 200, is_rejected: bool = False) -> Response:
+    def key(self, status: int = 200, draft: tuple[str, bool] | None = None, problem: str = "") -> Response:
+        """Show a key. `draft` is an unsaved value with whether it is hex, and `problem` is a flaw of it."""
         cluster = self._sources.require_cluster()
         key = self._query.key("key")
         self._url = url("key", self._query)  # After a conflict, the request's URL is that of the change.
@@ -303,7 +314,8 @@ class Visit:
                 lambda level: client.get(key, consistency=level), self._has_leaders()
             )
         history: list[Any] | CliError | None = None
-        if "history" in self._query and (parts := split_key(key)):
+        parts = split_key(self._sources.namespace + key)
+        if "history" in self._query and parts:
             try:
                 with cluster.admin() as admin:
                     history = list(
@@ -316,18 +328,28 @@ class Visit:
         if status == 409 and (is_stale or not is_editable):  # The page would have no editor to say so.
             message = "another client has changed this key, so nothing was written"
             raise CliError(ExitCode.COMPARE_FAILED, "COMPARE_FAILED", message, "open the key again")
-        draft, is_hex = self._draft() if is_rejected else keys.draft_of(value if is_editable else b"")
+        if draft and (is_stale or not is_editable):
+            raise usage(
+                "the key cannot be edited at the moment, so nothing was written", "open the key again"
+            )
+        text, is_hex = draft or keys.draft_of(value if is_editable else b"")
+        # A draft stays based on the revision that the user has seen, until a conflict has shown a later one.
+        revision = self._form.seen("revision") if draft and status != 409 else item.revision if item else 0
         return self._page(
             "key",
             status,
             key=key,
             item=item,
             is_stale=is_stale,
-            has_history=split_key(key) is not None,
+            has_history=parts is not None,
             history=history,
             is_editable=is_editable,
             is_hex=is_hex,
-            draft=draft,
+            draft=text,
+            is_unsaved=draft is not None,
+            revision=revision,
+            problem=problem,
+            may_force=status == 422 and self._form.text("action") != "format",
             is_conflict=status == 409,
             poll_s=2 if history is None else 0,  # Reading a history scans the keyspace's changes.
         )
@@ -337,13 +359,31 @@ class Visit:
         value = self._typed()
         if self._form.text("encoding") == "hex":
             value = Encoding.HEX.decode(value.decode(errors="replace"), "the value")
+        action = self._form.text("action")
+        if action == "format":
+            return self._format(value)
         self._sources.check_cluster()
         with self._sources.require_cluster().client() as client:
+            if action != "force" and (error := json_text.syntax_error(value)):
+                is_text = keys.plain_text(value) is not None
+                if (is_text and json_text.looks_like_document(value)) or _holds_json(client, key):
+                    return self.key(
+                        422, self._draft(), f"This is not valid JSON, so it was not saved. {error}."
+                    )
             try:
                 client.put(key, value, if_revision=self._form.seen("revision"), timeout=CHANGE_TIMEOUT_S)
             except CompareFailed:
-                return self.key(409, is_rejected=True)
+                return self.key(409, self._draft())
         return RedirectResponse(url("key", key=key), 303)
+
+    def _format(self, value: bytes) -> Response:
+        """Return the editor with the draft indented. This writes nothing."""
+        if error := json_text.syntax_error(value):
+            return self.key(422, self._draft(), f"This is not valid JSON, so it was not formatted. {error}.")
+        text = json_text.indented(value.decode(), keys.SHOWN_SIZE_BYTES_MAX)
+        if text is None or len(text.encode()) > keys.SHOWN_SIZE_BYTES_MAX:
+            return self.key(422, self._draft(), "The formatted value would be too large to edit here.")
+        return self.key(200, keys.draft_of(text.encode()))
 
     def confirm_delete(self, status: int = 200) -> Response:
         prefix = self._prefix_to_delete()

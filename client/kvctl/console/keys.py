@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple, TypeVar
@@ -10,6 +9,7 @@ from typing import Literal, NamedTuple, TypeVar
 from kvclient import Client, KeyValue, KvError
 from kvctl.cli.errors import CODES_BY_REASON, ExitCode, printable
 from kvctl.cli.output import Encoding
+from kvctl.console import json_text
 
 Result = TypeVar("Result")
 Consistency = Literal["strong", "eventual"]
@@ -136,33 +136,15 @@ def shown(value: bytes) -> Shown:
     if "\0" in text:
         lines = [_dump_line(value, at) for at in range(0, min(len(value), DUMP_SIZE_BYTES_MAX), 16)]
         return Shown("binary", "\n".join(lines), len(value) > DUMP_SIZE_BYTES_MAX)
-    indented = _indented(text) if len(text) <= SHOWN_SIZE_BYTES_MAX else None
-    text = indented or text
-    return Shown(
-        "JSON" if indented else "text", text[:SHOWN_SIZE_BYTES_MAX], len(text) > SHOWN_SIZE_BYTES_MAX
-    )
-
-
-def _indented(text: str) -> str | None:
-    """Indent a JSON object or array. Return None for other text.
-
-    The text is returned as it is if parsing would alter its content, or if the result is too long to show.
-    """
-    try:
-        document = json.loads(text)
-        if not isinstance(document, dict | list):
-            return None
-        indented = ""
-        # The indentation of a deeply nested document can be a thousand times as long as the document.
-        for part in json.JSONEncoder(indent=2, ensure_ascii=False).iterencode(document):
-            indented += part
-            if len(indented) > SHOWN_SIZE_BYTES_MAX:
-                return text
-        # Parsing drops repeated names and rounds long numbers.
-        before, after = (json.loads(one, object_pairs_hook=list, parse_float=str) for one in (text, indented))
-    except (ValueError, RecursionError):
-        return None
-    return indented if before == after else text
+    if (
+        len(text) <= SHOWN_SIZE_BYTES_MAX
+        and json_text.looks_like_document(value)
+        and not json_text.syntax_error(value)
+    ):
+        return Shown(
+            "JSON", json_text.indented(text, SHOWN_SIZE_BYTES_MAX, json_text.unescaped) or text, False
+        )
+    return Shown("text", text[:SHOWN_SIZE_BYTES_MAX], len(text) > SHOWN_SIZE_BYTES_MAX)
 
 
 def _dump_line(value: bytes, offset: int) -> str:

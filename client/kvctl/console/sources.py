@@ -48,6 +48,8 @@ class Cluster:
 
     def __init__(self, context: Context) -> None:
         self.context = context
+        namespace = context.namespace
+        self._lock_namespaces: set[bytes] = set()
         self._given = context.endpoints
         self._responding: dict[str, str] = {}
         """The address of each member that responded to the last health check."""
@@ -68,11 +70,17 @@ class Cluster:
         self._resources.callback(self.history.close)
         self.identity = self._feed(_identity, IDENTITY_INTERVAL_S)
         self.activity: dict[str, Feed[Any]] = {
-            "top": self._feed(lambda admin: without_lock_scans(fetch_top(admin, TOP_ROWS_MAX)), INTERVAL_S),
+            "top": self._feed(
+                lambda admin: without_lock_scans(fetch_top(admin, TOP_ROWS_MAX, namespace)), INTERVAL_S
+            ),
             "locks": self._feed(self._locks, INTERVAL_S),
             "leases": self._feed(self._leases, INTERVAL_S),
-            "transactions": self._feed(partial(fetch_transactions, limit=ROWS_MAX), INTERVAL_S),
-            "superseded": self._feed(partial(fetch_superseded, limit=TOP_ROWS_MAX), INTERVAL_S),
+            "transactions": self._feed(
+                partial(fetch_transactions, limit=ROWS_MAX, namespace=namespace), INTERVAL_S
+            ),
+            "superseded": self._feed(
+                partial(fetch_superseded, limit=TOP_ROWS_MAX, namespace=namespace), INTERVAL_S
+            ),
         }
         """The sections of the activity page."""
 
@@ -124,7 +132,9 @@ class Cluster:
 
     def _locks(self, admin: Admin) -> Locks:
         with self.client() as client:
-            return fetch_locks(client, readable_prefixes(admin), ROWS_MAX)
+            found = fetch_locks(client, readable_prefixes(admin), ROWS_MAX, self._lock_namespaces)
+        self._lock_namespaces = {lock.namespace for lock in found.locks}
+        return found
 
     def _leases(self, _: Admin) -> Leases:
         with self.client() as client:
@@ -148,7 +158,7 @@ def without_lock_scans(top: Top) -> Top:
         row
         for row in top.busiest
         if row.is_prefix
-        and row.key.startswith(PREFIX)
+        and PREFIX in row.key
         and not row.rates.writes
         and row.rates.reads <= REQUESTS_MAX / INTERVAL_S
     ]
@@ -174,6 +184,7 @@ class Sources:
     def __init__(self, context: Context | None, files: Sequence[Path], *, may_write: bool) -> None:
         """Read `files` now, so that a wrong name is an error of the command. Raise `CliError` or OSError."""
         self.may_write = may_write
+        self.namespace = context.namespace if context else b""
         self.cluster = Cluster(context) if context else None
         self.controls = Controls(context) if context and context.playground and may_write else None
         self.has_files = bool(files)

@@ -24,18 +24,15 @@ KEYS = ("key", "key_base64")
 VALUES = ("value", "value_base64", "json")
 LINE_SIZE_BYTES_MAX = 10 * 1024 * 1024
 """The limit on a line. A value has at most 1.5 MiB, and JSON may escape each byte as six characters."""
-_COORDINATION_KEY = re.compile(
-    rb"(?P<namespace>(?s:.*)[^A-Za-z0-9])?(lock|barrier)/\{[^{}]+\}(/[0-9a-f]{16})?"
-)
+_COORDINATION_KEY = re.compile(rb"((?s:.*)[^A-Za-z0-9])?(lock|barrier)/\{[^{}]+\}(/[0-9a-f]{16})?")
 
 
-def is_coordination_key(key: bytes, in_namespaces: bool = False) -> bool:
+def is_coordination_key(key: bytes) -> bool:
     """Return True for a lock or barrier key, which depends on the revisions and leases of its cluster.
 
-    With `in_namespaces`, the key may have any prefix, so an application's own key can match too.
+    The key may be in any namespace, so an application's own key can match too.
     """
-    found = _COORDINATION_KEY.fullmatch(key) if b"/{" in key else None
-    return found is not None and (in_namespaces or not found["namespace"])
+    return b"/{" in key and _COORDINATION_KEY.fullmatch(key) is not None
 
 
 class Item(NamedTuple):

@@ -19,6 +19,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from kvcommon.times import duration_s_of
 from kvctl.cli.errors import CliError, usage
 from kvctl.cli.output import Encoding
 
@@ -196,9 +197,10 @@ class _LineParser:
         if option_words >= 1 and words[-1] in KEEP_TTL:
             return self.operation(clause, words[:-1])._replace(keep_ttl=KEEP_TTL[words[-1]])
         if option_words >= 2 and words[-2] == "ttl":
-            if not _SECONDS.fullmatch(words[-1]) or float(words[-1]) < 0.1:
+            ttl = float(words[-1]) if _SECONDS.fullmatch(words[-1]) else duration_s_of(words[-1])
+            if ttl is None or ttl < 0.1:
                 raise self.error(f"{words[-1]!r} is not a valid TTL: expected at least 0.1 seconds", syntax)
-            return self.operation(clause, words[:-2])._replace(ttl=float(words[-1]))
+            return self.operation(clause, words[:-2])._replace(ttl=ttl)
         if verb == "put":
             key, value = self.exactly(2, f"{clause} put", words[1:], syntax)
             return Operation(verb, self.key(key), self.bytes(value, "VALUE"))

@@ -198,7 +198,7 @@ def _has_same_lifetime(old: _Side, live: _Side) -> bool:
 
 def _obstacle(key: bytes, old: _Side, live: _Side, now_ms: int, may_delete: bool) -> str:
     """Return the reason why the key cannot be restored, or an empty string."""
-    if old.is_leased or live.is_leased or is_coordination_key(key, in_namespaces=True):
+    if old.is_leased or live.is_leased or is_coordination_key(key):
         return "it belongs to a lease, a lock or a barrier"
     if old.expires_ms and old.expires_ms <= now_ms:
         return TTL_ENDED

@@ -27,9 +27,11 @@ def open_client(context: Context, *, waits_for_cluster: bool = False) -> Iterato
     from kvcommon.errors import TLS_ADVICE
     from kvctl.remote.connection_errors import CONNECTION_FAILURE_REASONS, unreachable_error
 
-    endpoints = context.endpoints
+    uri = context.uri
     try:
-        client = kvclient.connect_sync(f"kv://{','.join(endpoints)}?timeout={context.timeout_s}")
+        client = kvclient.connect_sync(
+            f"{context.url}?timeout={context.timeout_s}", credentials=uri.credentials
+        )
         with closing(client):
             try:
                 # A caller that waits has its own deadline, so this attempt only looks for wrong credentials.
@@ -40,7 +42,7 @@ def open_client(context: Context, *, waits_for_cluster: bool = False) -> Iterato
                 tls_advice = error.metadata.get(TLS_ADVICE, "")
                 if tls_advice or not waits_for_cluster:
                     cause = error.message.rstrip(".")
-                    raise unreachable_error(endpoints, cause, error.reason, tls_advice) from None
+                    raise unreachable_error(uri.endpoints, cause, error.reason, tls_advice) from None
             yield client
     except kvclient.KvError as error:
         raise failure_of(error, context) from None

@@ -134,4 +134,4 @@ def test_commands_diagnose_unknown_host_and_wrong_port(run: Run) -> None:
             result = run(*command, "-e", "no-such-host.invalid:7401")
             assert (result.code, "the host name does not resolve" in result.err) == (4, True)
             result = run(*command, "-e", f"http://{address}")
-            assert (result.code, result.err.endswith(f"hint: write {address}\n")) == (2, True)
+            assert (result.code, result.err.endswith(f"hint: write kv://{address}\n")) == (2, True)

@@ -249,6 +249,16 @@ def test_superseded_lists_each_write_once(run: Run, cluster: AdminCluster) -> No
     assert len(run("superseded", "--limit", "1", "-o", "json").json["writes"]) == 1
 
 
+def test_superseded_with_a_namespace_lists_only_its_keys(run: Run, cluster: AdminCluster) -> None:
+    cluster.holds_eventual = True
+    for key in ("wiki/page", "other"):
+        run("put", key, "old", "-c", "eventual")
+        run("put", key, "new")
+    cluster.settle()
+    found = run("superseded", "-n", "1", "-o", "json", "-e", f"kv://{cluster.endpoints}/wiki").json
+    assert [write["key"] for write in found["writes"]] == ["page"]
+
+
 def test_superseded_names_shard_whose_replicas_do_not_respond(run: Run, cluster: AdminCluster) -> None:
     """The other nodes respond with an empty list, which would look like good news."""
     cluster.replicas[1] = ["n2"]

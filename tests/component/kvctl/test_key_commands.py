@@ -382,6 +382,6 @@ def test_unwritable_session_file_is_usage_error_without_traceback(
     assert "Traceback" not in result.err
 
 
-@pytest.mark.parametrize("endpoints", ["nowhere", "host:0", "host:99999", ":7401", ","])
+@pytest.mark.parametrize("endpoints", ["no where", "host:0", "host:99999", ":7401", ","])
 def test_malformed_endpoints_are_usage_error(run: Run, endpoints: str) -> None:
     assert run("get", "k", "--endpoints", endpoints).code == 2

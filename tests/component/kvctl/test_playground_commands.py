@@ -17,10 +17,12 @@ from typer.main import get_command
 
 from kvctl.app import program
 from kvctl.cli.completion import complete_daemon, complete_node, complete_shard
+from kvctl.cli.errors import usage
 from kvctl.playground import daemons
 from kvctl.playground.cluster import Playground, PlaygroundError, free_base_port
 from kvctl.playground.current import last_playground, remember_playground, state_directory
 from kvctl.playground.files import PlaygroundFiles
+from kvctl.remote.admin import Admin
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support import harness
 from tests.support.kvctl_runner import Run
@@ -180,6 +182,24 @@ def test_restart_replaces_the_process_of_the_named_nodes_or_of_all(run: Run, dir
         "running"
     ] * 2
     assert not {node.pid for node in Playground(directory).nodes} & set(between.values())
+
+
+def test_cluster_commands_manage_the_playground_whatever_the_url_names(
+    run: Run, directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`cluster remove n1` must never remove the node n1 of a production cluster."""
+    monkeypatch.setenv("KVCLIENT_URL", "kv://production.invalid/wiki")
+    result = run("cluster", "up", "-d", str(directory), "--nodes", "1", "--base-port", str(free_base_port(1)))
+    assert "KVCLIENT_URL is set, so other commands use this playground only with --dir" in result.err
+    asked: list[list[str]] = []
+
+    def change_members(admin: Admin, **change: object) -> None:
+        asked.append(admin.endpoints)
+        raise usage("stop here")
+
+    monkeypatch.setattr(Admin, "change_members", change_members)
+    run("cluster", "remove", "n1")
+    assert asked == [Playground(directory).endpoints]
 
 
 def test_logs_are_merged_by_time_and_followed(

@@ -38,6 +38,15 @@ def test_export_writes_the_last_live_value_of_each_key(run: Run, writes: list[Qu
         assert text in result.err
 
 
+def test_export_with_a_namespace_has_only_its_keys(
+    run: Run, cluster: AdminCluster, writes: list[QuarantinedWrite]
+) -> None:
+    """An import with the same URL then writes the keys to where they came from."""
+    writes.append(QuarantinedWrite(number=7, hlc=6, key=b"wiki/late", value=b"1"))
+    result = run("quarantine", "export", "-e", f"kv://{cluster.endpoints}/wiki")
+    assert decode_line(result.out.encode()) == Item(b"late", b"1")
+
+
 def test_discard_needs_confirmation(run: Run, writes: list[QuarantinedWrite]) -> None:
     result = run("quarantine", "discard")
     assert result.code == ExitCode.USAGE

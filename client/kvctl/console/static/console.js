@@ -23,7 +23,7 @@ document.addEventListener("htmx:beforeSwap", ({ target, detail }) => {
   byId("offline").hidden = !detail.isError;
   // During an outage, a key's page has no editor. That must not discard what the user has typed.
   const draft = document.querySelector("#edit textarea");
-  const isEdited = draft && draft.value !== draft.defaultValue;
+  const isEdited = draft && ("unsaved" in draft.dataset || draft.value !== draft.defaultValue);
   if (target.id === "main" && isEdited && !detail.serverResponse.includes('id="edit"')) detail.shouldSwap = false;
 });
 for (const name of ["htmx:sendError", "htmx:timeout"]) {

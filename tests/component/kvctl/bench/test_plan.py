@@ -4,34 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from kvctl.bench.plan import check, parse_duration, parse_mix, parse_sizes, share
+from kvctl.bench.plan import check, parse_mix, parse_sizes, share
 from kvctl.cli.errors import CliError
 from tests.support.bench_plans import plan
 from tests.support.kvctl_runner import Run
-
-
-@pytest.mark.parametrize(
-    ("text", "seconds"),
-    [
-        ("10s", 10.0),
-        ("10", 10.0),
-        ("500ms", 0.5),
-        ("1.5min", 90.0),
-        ("2m", 120.0),
-        (" 1 h ", 3600.0),
-        (".5s", 0.5),
-    ],
-)
-def test_parse_duration_returns_seconds_with_or_without_a_unit(text: str, seconds: float) -> None:
-    assert parse_duration(text, "--duration") == pytest.approx(seconds)
-
-
-@pytest.mark.parametrize("text", ["", "s", "-1s", "10 seconds", "1e3", "nan", "10s5"])
-def test_invalid_duration_error_names_the_option_and_gives_an_example(text: str) -> None:
-    with pytest.raises(CliError) as failed:
-        parse_duration(text, "--warmup")
-    assert "--warmup" in failed.value.message
-    assert "--warmup 10s" in failed.value.hint
 
 
 def test_parse_mix_normalizes_weights_in_canonical_order() -> None:

@@ -59,7 +59,7 @@ async def run_worker(
 
 def plan_for(cluster: FakeCluster, **changes: Any) -> Plan:
     """Return a plan that targets `cluster`."""
-    return plan(endpoints=tuple(cluster.endpoints.split(",")), **changes)
+    return plan(url=f"kv://{cluster.endpoints}", **changes)
 
 
 async def test_worker_loads_measures_and_cleans_up_only_its_own_keys() -> None:

@@ -39,7 +39,9 @@ def visit(view: Callable[[Visit], Any], query: str, form: bytes = b"", **sources
     request: Any = SimpleNamespace(
         scope={"query_string": query.encode(), "path": "/page"}, headers={}, method="POST" if form else "GET"
     )
-    given: Any = SimpleNamespace(cluster=None, controls=None, may_write=True, has_files=True, **sources)
+    given: Any = SimpleNamespace(
+        cluster=None, controls=None, may_write=True, has_files=True, namespace=b"", **sources
+    )
     return bytes(Visit(given, "", request, form).respond(view).body).decode()
 
 

@@ -62,13 +62,14 @@ def test_browsing_lists_every_key_and_folder_once_and_skips_the_content_of_folde
     ("value", "kind", "text"),
     [
         (b'{"a":[1]}', "JSON", '{\n  "a": [\n    1\n  ]\n}'),
-        (b'{"a":1,"a":2}', "JSON", '{"a":1,"a":2}'),
-        (b"[0.10000000000000000001]", "JSON", "[0.10000000000000000001]"),
+        (b'{"a":1,"a":2}', "JSON", '{\n  "a": 1,\n  "a": 2\n}'),
+        (b"[0.10000000000000000001]", "JSON", "[\n  0.10000000000000000001\n]"),
+        (rb'["\u00e9"]', "JSON", '[\n  "é"\n]'),
         (b"[" * 5000, "text", "[" * 5000),
         (b"12", "text", "12"),
         (b"\xffA", "binary", f"00000000  {'ff 41':47}  .A"),
     ],
-    ids=["JSON", "repeated name", "long number", "deep", "number", "binary"],
+    ids=["JSON", "repeated name", "long number", "escape", "deep", "number", "binary"],
 )
 def test_value_is_shown_without_changing_its_content(value: bytes, kind: str, text: str) -> None:
     assert keys.shown(value) == (kind, text, False)
