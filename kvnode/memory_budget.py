@@ -14,7 +14,7 @@ from kvnode.invariant import invariant
 MIB: Final = 1024 * 1024
 SIZE_BYTES_MIN: Final = 128 * MIB
 SIZE_BYTES_ADVISED: Final = 512 * MIB
-"""The budget that has room for the largest valid requests beside full buffers."""
+"""The memory budget that fits the largest valid requests beside full buffers."""
 AMPLE_BYTES: Final = 1 << 40
 """A budget with which every buffer reaches its ceiling."""
 PROCESS_BYTES: Final = 64 * MIB
@@ -136,13 +136,13 @@ class MemoryBudget:
         """The number of leases. The reserve for users who hold few can double it."""
         return _LEASES * self._share_bytes // LEASE_BYTES
 
-    def pending_room_bytes(self, count: int, size_bytes: int) -> int:
+    def free_pending_memory_bytes(self, count: int, size_bytes: int) -> int:
         """Return the memory that is left beside `count` pending eventual writes with this total size."""
         return _PENDING_WRITES * self._share_bytes - size_bytes - count * PENDING_WRITE_BYTES
 
     def pending_bytes_fill(self, count: int, size_bytes: int) -> float:
         """Return the fraction of their memory or their ceiling that these pending eventual writes take."""
-        used = 1 - self.pending_room_bytes(count, size_bytes) / self.pending_room_bytes(0, 0)
+        used = 1 - self.free_pending_memory_bytes(count, size_bytes) / self.free_pending_memory_bytes(0, 0)
         return max(used, size_bytes / limits.PENDING_EVENTUAL_SIZE_BYTES_MAX)
 
     def is_pending_full(self, count: int, size_bytes: int) -> bool:
@@ -190,7 +190,7 @@ class MemoryBudget:
 
     @property
     def relay_backlog_bytes(self) -> int:
-        """The forwarded calls that one peer has not read. It has room for all admitted requests."""
+        """The forwarded calls that one peer has not read. The limit covers all admitted requests."""
         return min(limits.RELAY_BACKLOG_SIZE_BYTES_MAX, self.requests_bytes + _LARGEST_BYTES)
 
     @property
@@ -222,12 +222,12 @@ class MemoryBudget:
 
     @property
     def responses_bytes(self) -> int:
-        """The large responses above which only connections that hold little get room for more."""
+        """The large responses above which only connections that hold little get more memory."""
         return min(limits.RESPONSES_SIZE_BYTES_MAX, _RESPONSES * self._share_bytes // 6)
 
     @property
     def responses_with_reserves_bytes(self) -> int:
-        """The large responses above which no read gets room."""
+        """The large responses above which no read gets memory."""
         return _RESPONSES * self._share_bytes * 3 // 8
 
     @property
@@ -243,7 +243,7 @@ class MemoryBudget:
 
     @property
     def keyspace_reads_bytes(self) -> int:
-        """The unfinished responses of keyspaces beside the largest, above which reads wait for room."""
+        """The unfinished responses of keyspaces beside the largest, above which reads wait for memory."""
         return _RESPONSES * self._share_bytes // 8
 
     @property

@@ -129,7 +129,7 @@ def build_history(node: Node, loop_lag: Histogram, disk: Disk, worker: Worker) -
         work_by_flow=node.storage.scheduler.work_by_flow,
         contended_keys=node.serving.activity.contended_keys,
         free_bytes=lambda: space.measured.disk_usage.available_bytes,
-        is_full=lambda: not space.has_room(node.me.node),
+        is_full=lambda: not space.has_disk_space(node.me.node),
     )
 
     def size_bytes_max() -> int:

@@ -718,7 +718,7 @@ def build_membership(
         driver=driver,
         flusher=storage.flusher,
         sweeper=storage.sweeper,
-        room=storage.space,
+        space_budget=storage.space,
         store=env.store,
         store_worker=env.store_worker,
         transport=transport,

@@ -120,9 +120,9 @@ class Admitted(LongWait):
         self._responses = responses
         self._connection = connection
         self.claim: Claim | None = None
-        """The room for the response, once that is large."""
+        """The memory for the response, once that is large."""
         self.refused_bytes = 0
-        """The size that the last call of `grow_response` has found no room for, or 0."""
+        """The size that the last call of `grow_response` has found no memory for, or 0."""
         self._admission = admission
         self._user = user
         self._flow = flow
@@ -178,12 +178,12 @@ class Admitted(LongWait):
             self._count(self._size_bytes + size_bytes)
         self._size_bytes += size_bytes
 
-    def is_room_scarce(self) -> bool:
+    def is_response_memory_scarce(self) -> bool:
         """Return True if unread responses take more than half of their limit."""
         return self._responses is not None and 2 * self._responses.total > self._responses.limit_bytes
 
     def grow_response(self, size_bytes: int) -> bool:
-        """Count the size of the unfinished response. Return False if the node has no room for it."""
+        """Count the size of the unfinished response. Return False if the node has no memory for it."""
         if size_bytes <= limits.RESPONSE_SIZE_BYTES_FREE or self._responses is None:
             return True
         if self.claim is None:

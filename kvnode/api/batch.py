@@ -39,7 +39,7 @@ from kvnode.routing.operation import Operation, Services, cancellation_error
 from kvnode.routing.reads import Get, SharedGets, awaited_by_get
 from kvnode.routing.shared_writes import Outcome, SharedWrites, is_shareable
 from kvnode.runtime.request_context import RequestContext
-from kvnode.runtime.response_memory import no_room
+from kvnode.runtime.response_memory import no_response_memory
 from kvnode.runtime.tasks import Step
 from kvnode.scheduling.scheduler import seats_for
 from kvnode.types import BOUNDED, EVENTUAL, STRONG, Shard
@@ -225,7 +225,7 @@ class Batch(Operation[bytes]):
         shared.start(group)
 
     def _start_queued(self, _: object) -> None:
-        """Fill the windows once. A read that ends at once makes room only for the next loop iteration."""
+        """Fill the windows once. A read that ends at once frees its slot only for the next iteration."""
         self._is_scheduled = False
         for window in (self._ranges, self._forwarded_gets):
             for _count in range(min(len(window.queue), window.size - window.running)):
@@ -284,7 +284,7 @@ class Batch(Operation[bytes]):
     def count_read(self, size_bytes: int) -> bool:
         """Count the result of a read. If it does not fit, fail all unfinished reads and return False.
 
-        Raise `Overloaded` if the batch is parked and the node has no room for the result.
+        Raise `Overloaded` if the batch is parked and the node has no memory for the result.
         """
         self._read_bytes += size_bytes
         # One large value of a keyspace does not count. The SDK combines unrelated gets, so it would otherwise
@@ -302,9 +302,9 @@ class Batch(Operation[bytes]):
             self.context.long_wait.hold(size_bytes)
             return True
         elif may_write(self._request):
-            self._stop_reads(no_room())
+            self._stop_reads(no_response_memory())
         else:
-            self.fail(no_room())  # `KvService` repeats the batch when there is room.
+            self.fail(no_response_memory())  # `KvService` repeats the batch when memory is free.
         return False
 
     def _stop_reads(self, error: Overloaded) -> None:
@@ -447,7 +447,7 @@ class _WriteGroup(_Running):
         self.size_bytes += len(request.key) + (len(request.value) if isinstance(request, PutRequest) else 0)
 
     def takes(self, request: PutRequest | DeleteRequest) -> bool:
-        """Return True if the entry has room, and the write is of its kind and its client session."""
+        """Return True if the write fits into the entry, and is of its kind and its client session."""
         if len(self.numbers) >= self._count_max or self.size_bytes >= limits.BATCH_SHARED_WRITES_SIZE_BYTES:
             return False
         first = self.requests[0]

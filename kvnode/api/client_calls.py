@@ -99,7 +99,7 @@ class AwaitedCall(ClientCall):
         self.outcome: asyncio.Future[tuple[bytes | KvnodeError, Trailers]] = loop.create_future()
         """The serialized response or the error, and the trailing metadata. Pass the first to `checked`."""
         self.claim: Claim | None = None
-        """The room of a large response. The handler must release it when the response has been sent."""
+        """The memory of a large response. The handler must release it when the response has been sent."""
         self.authorization: Authorization | None = None
 
     def on_authorized(self, authorization: Authorization) -> None:

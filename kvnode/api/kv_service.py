@@ -280,7 +280,7 @@ class _InTurn(Operation[bytes]):
 
     def advance(self) -> None:
         """Start the request's own operation, or wait for a turn."""
-        if not self.services.scheduler.has_room:
+        if not self.services.scheduler.has_work_budget:
             self.defer("session token")
             return
         self.check_layout()
@@ -305,7 +305,7 @@ class _InTurn(Operation[bytes]):
             operation.cancel()
 
 
-class _WaitForRoom(Operation[None]):
+class _WaitForResponseMemory(Operation[None]):
     """Waits until a claim covers a response of the given size."""
 
     def __init__(self, services: Services, context: RequestContext, claim: Claim, size_bytes: int) -> None:
@@ -428,12 +428,12 @@ class _Request(Expiring):
         return self._is_done
 
     def set_result(self, response: bytes, /) -> None:
-        """Send the serialized response. A read whose response finds no room is repeated later instead."""
+        """Send the serialized response. A read whose response finds no memory is repeated later instead."""
         admitted = self._admitted
         claim: Claim | None = None
         if admitted is not None:
             if not admitted.grow_response(len(response)) and not may_write(self._request):
-                self._wait_for_room(admitted, len(response))
+                self._wait_for_response_memory(admitted, len(response))
                 return
             claim = admitted.claim
             admitted.claim = None
@@ -457,26 +457,26 @@ class _Request(Expiring):
         ):
             self._service.deletions.on_keyspace_write(request, response, self._context.timeline)
 
-    def _wait_for_room(self, admitted: Admitted, size_bytes: int) -> None:
+    def _wait_for_response_memory(self, admitted: Admitted, size_bytes: int) -> None:
         assert admitted.claim is not None
         admitted.on_response_dropped()
-        wait = _WaitForRoom(self._service.services, self._context, admitted.claim, size_bytes)
+        wait = _WaitForResponseMemory(self._service.services, self._context, admitted.claim, size_bytes)
         self._operation = wait
-        wait.start(Callback(self._on_room))
+        wait.start(Callback(self._on_response_memory))
 
-    def _on_room(self, outcome: KvnodeError | None) -> None:
+    def _on_response_memory(self, outcome: KvnodeError | None) -> None:
         if isinstance(outcome, KvnodeError):
             self.set_exception(outcome)
         else:
             self._start()
 
     def set_exception(self, error: KvnodeError, /) -> None:
-        """Send the error, unless a read has stopped early because its response has found no room."""
+        """Send the error, unless a read has stopped early because its response has found no memory."""
         admitted = self._admitted
         if admitted is not None and admitted.refused_bytes and not may_write(self._request):
-            # The full size may be unknown. Doubling limits both the repetitions and the unused room.
+            # The full size may be unknown. Doubling limits both the repetitions and the unused memory.
             doubled = min(2 * admitted.refused_bytes, limits.BATCH_RESPONSE_SIZE_BYTES_MAX)
-            self._wait_for_room(admitted, max(doubled, admitted.refused_bytes))
+            self._wait_for_response_memory(admitted, max(doubled, admitted.refused_bytes))
             return
         self._end(error)
         if not self._context.hops:

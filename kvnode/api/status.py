@@ -113,7 +113,7 @@ class StatusHandlers:
             store_size_bytes=self.store.size_bytes,
             store_used_bytes=self.space.measured.used_bytes,
             store_limit_bytes=self.space.measured.capacity.limit_bytes,
-            store_full=not self.space.has_room(self.me.node),
+            store_full=not self.space.has_disk_space(self.me.node),
             store_full_reason=self.space.explain() if self.space.is_full else "",
             compaction=self.compaction.status,
             snapshots=self.snapshot_progress.statuses(),

@@ -79,7 +79,7 @@ class WireLimits:
     def apply_to(self, server: kvwire.Server, paths: Collection[str], reject: Reject) -> None:
         """Limit a server that has not started. Only requests to `paths` wait, or are passed to `reject`."""
         server.connections_max = self._memory.connections_max
-        if self._quota is not None:  # Otherwise the budget has room for the server's own quota.
+        if self._quota is not None:  # Otherwise the memory budget covers the server's own quota.
             server.use_quota(self._quota)
             server.request_filter = partial(self._admit, frozenset(paths), reject)
 

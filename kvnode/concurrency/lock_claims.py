@@ -35,7 +35,7 @@ class ShardQueue:
         self._scheduler = scheduler
         self._is_wake_deferred = False
         self._deferred: list[Txn] = []
-        """The transactions that wait for room in the work queue before they join `queue`, oldest first."""
+        """The transactions that wait for the lock check budget before they join `queue`, oldest first."""
         self.replica = replica
         self.queue = LockQueue()
         self.prepares = PrepareQueue(replica)
@@ -108,7 +108,7 @@ class ShardQueue:
     def keep_place(self, me: Txn) -> None:
         """Hold back all younger waiters until the transaction is queued, has a claim, or releases its place.
 
-        There is no room to find out which of them conflict with it.
+        The lock check budget is used up, so it is unknown which of them conflict with it.
         """
         at = bisect_left(self._deferred, me)
         if at == len(self._deferred) or self._deferred[at] != me:
@@ -138,7 +138,7 @@ class ShardQueue:
             txn, held = waiter.blocker
             if (locks.held(txn) is held and txn not in self.releasing) or self.claims.held(txn) is held:
                 return False
-        if not self._scheduler.has_room_for_locks:
+        if not self._scheduler.has_lock_check_budget:
             self._defer_wake()
             return False
         table = locks
@@ -168,7 +168,7 @@ class ShardQueue:
         """Wake the waiters whose locks are free. If that is much work, a later iteration continues it."""
         if self._is_wake_deferred or not len(self.queue):
             return
-        if not self._scheduler.has_room_for_locks:
+        if not self._scheduler.has_lock_check_budget:
             self._defer_wake()
             return
         for waiter in self.queue.take_next(self._may_proceed):
@@ -248,7 +248,7 @@ class LockClaims:
         The caller must call `release` in either case, because the transaction may keep a place in the queue.
         """
         shard_queue = self.queue_of(replica)
-        if not self._scheduler.has_room_for_locks:
+        if not self._scheduler.has_lock_check_budget:
             shard_queue.keep_place(me)
             return False
         if len(shard_queue.queue) or shard_queue.is_behind_deferred(me) or shard_queue.conflicts(wanted, me):

@@ -9,7 +9,7 @@ Invariants:
 - A strong read waits only for prepares at or below its read index, so later transactions cannot starve it. A
   read of several rows also waits for a later prepare if it saw a newer row, because the rows would otherwise
   be inconsistent. Every read waits for a deletion in steps, whose keys are inconsistent until it ends.
-- Every check of locks is charged to the work queue. Once that has no room for them, further checks wait for a
+- Every check of locks is charged to the scheduler. Once their budget is used up, further checks wait for a
   later iteration of the event loop (invariant 48). A transaction keeps its place during that wait, so no
   younger waiter overtakes it.
 """
@@ -140,7 +140,7 @@ class LockWaitQueue:
         self, shard_queue: ShardQueue, wanted: Locks, context: RequestContext, age: Txn, me: Txn | None
     ) -> None:
         replica = shard_queue.replica
-        await self._until_room_to_join(shard_queue, context, me)
+        await self._until_budget_to_join(shard_queue, context, me)
         if me is None and not shard_queue.conflicts(wanted, None):
             return
         if me is not None and self.claims.try_claim(replica, wanted, me):
@@ -172,11 +172,11 @@ class LockWaitQueue:
             with self._admitted(shard_queue, context):
                 if await self._wait_in_queue(shard_queue, age, wanted, me, min(until, deadline)):
                     break
-            await self._until_room_to_join(shard_queue, context, me)
+            await self._until_budget_to_join(shard_queue, context, me)
         context.timeline.enter(ADMISSION)
 
     async def until_granted(self, shard_queue: ShardQueue, demand: Demand, context: RequestContext) -> None:
-        """Wait until the shard has room for a prepare. The errors are those of `until_free`.
+        """Wait until the shard has capacity for a prepare. The errors are those of `until_free`.
 
         The caller must call `PrepareQueue.release` however the wait ends.
         """
@@ -197,7 +197,7 @@ class LockWaitQueue:
         context.timeline.enter(ADMISSION)
 
     def tick(self) -> None:
-        """Push the transactions that keep older ones from finding room. See `prepare_queue`."""
+        """Push the transactions that keep older ones from finding prepare capacity. See `prepare_queue`."""
         for shard, shard_queue in self.queues.items():
             if shard_queue.prepares.waiting:
                 for holder in shard_queue.prepares.on_tick(shard_queue.queue):
@@ -212,7 +212,7 @@ class LockWaitQueue:
 
         Raise `DeadlineExpired`, which names the lock holder, if the deadline expires first.
         """
-        await self._until_room(context)
+        await self._until_lock_check_budget(context)
         blocking = self._blocking(replica, keys, index)
         if not blocking:
             return
@@ -224,7 +224,7 @@ class LockWaitQueue:
             await self._until_release(replica, context)
             while blocking[-1] in replica.machine.transactions.locks and self._loop.time() < context.deadline:
                 await self._until_release(replica, context)
-            await self._until_room(context)
+            await self._until_lock_check_budget(context)
             blocking = self._blocking(replica, keys, index)
         context.timeline.enter(REPLY)
 
@@ -265,18 +265,18 @@ class LockWaitQueue:
 
     # ---- waiting -------------------------------------------------------------------------------------------
 
-    async def _until_room(self, context: RequestContext) -> None:
+    async def _until_lock_check_budget(self, context: RequestContext) -> None:
         """Wait for a later iteration if the checks of locks have used up this one."""
-        if not self._scheduler.has_room_for_locks:
+        if not self._scheduler.has_lock_check_budget:
             work = limits.REQUESTS_WORK_MAX // DEFERRED_CHECKS_PER_ITERATION
             await self._scheduler.reserve(context.flow, "locks", work, context.timeline)
 
-    async def _until_room_to_join(
+    async def _until_budget_to_join(
         self, shard_queue: ShardQueue, context: RequestContext, me: Txn | None
     ) -> None:
-        if me is not None and not self._scheduler.has_room_for_locks:
+        if me is not None and not self._scheduler.has_lock_check_budget:
             shard_queue.keep_place(me)
-        await self._until_room(context)
+        await self._until_lock_check_budget(context)
 
     async def _wait_in_queue(
         self, shard_queue: ShardQueue, age: Txn, wanted: Locks, me: Txn | None, until: Seconds

@@ -1,10 +1,10 @@
 """The prepares that wait on a leader because its shard has reached a limit on prepared transactions.
 
-Room under those limits is held like a lock. Transactions that fill one shard may wait for a second shard,
-which is filled by transactions that wait for the first. Wound-wait therefore applies to room as well.
+Capacity under those limits is held like a lock. Transactions that fill one shard may wait for a second shard,
+which is filled by transactions that wait for the first. Wound-wait therefore applies to capacity as well.
 
 Invariants:
-- Room goes to small prepares before large ones, and otherwise to the oldest.
+- Capacity goes to small prepares before large ones, and otherwise to the oldest.
 - While the queue stands still, transactions that are younger than the shard's oldest waiter are pushed. That
   waiter may be in the lock queue, because a prepare keeps its claim while it waits here.
 
@@ -29,7 +29,7 @@ WOUNDS_PER_TICK_MAX: Final = 16
 
 
 class Demand:
-    """The room that one prepare request needs. Each duplicate of a request has its own."""
+    """The capacity that one prepare request needs. Each duplicate of a request has its own."""
 
     def __init__(self, txn: Txn, size_bytes: int, ranges: int) -> None:
         self.txn = txn
@@ -45,7 +45,7 @@ class Demand:
 
 
 class PrepareQueue:
-    """The waiting prepares of one shard, and the room of those that are not applied yet."""
+    """The waiting prepares of one shard, and the capacity held by those that are not applied yet."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -57,8 +57,8 @@ class PrepareQueue:
         """True if the queue has been empty or has advanced since the last tick."""
 
     def try_grant(self, demand: Demand) -> bool:
-        """Give the demand its room until `release`. Return False if it must wait instead."""
-        if (not self.waiting and self._has_room()) or self._is_answered(demand):
+        """Give the demand its capacity until `release`. Return False if it must wait instead."""
+        if (not self.waiting and self._has_prepare_capacity()) or self._is_answered(demand):
             self._grant(demand)
         return demand.is_granted
 
@@ -81,7 +81,7 @@ class PrepareQueue:
             self._wake()
 
     def on_tick(self, lock_queue: LockQueue) -> list[Txn]:
-        """Wake the prepares that no longer need room, and return the transactions to push."""
+        """Wake the prepares that no longer need capacity, and return the transactions to push."""
         for demand in [demand for demand in self.waiting if self._is_answered(demand)]:
             self._grant(demand)
         has_moved = self._has_moved
@@ -97,8 +97,8 @@ class PrepareQueue:
         """Return True if the transaction has a vote or an outcome, which the prepare will only repeat."""
         return self._replica.machine.transactions.state_of(demand.txn) is not State.INIT
 
-    def _has_room(self) -> bool:
-        return self._replica.machine.transactions.has_room(
+    def _has_prepare_capacity(self) -> bool:
+        return self._replica.machine.transactions.has_prepare_capacity(
             self.granted, self._granted_bytes, self._granted_ranges
         )
 
@@ -115,7 +115,7 @@ class PrepareQueue:
         resolve(waiter, None)
 
     def _wake(self) -> None:
-        while self.waiting and self._has_room():
+        while self.waiting and self._has_prepare_capacity():
             self._has_moved = True
             self._grant(self.waiting[0])
         if self.waiting and not self._replica.waiters.is_closed:

@@ -30,7 +30,7 @@ from kvnode.etcd.watcher import KeyspaceWatcher, filter_of
 from kvnode.protocol.two_phase_commit.locks import deletion_of
 from kvnode.routing.router import Router
 from kvnode.runtime.request_context import LongWait, RequestContext
-from kvnode.runtime.response_memory import no_room
+from kvnode.runtime.response_memory import no_response_memory
 from kvnode.runtime.timeouts import wait_for_event
 from kvnode.scheduling.scheduler import Scheduler
 from kvnode.shard.budget import copy_cost, read_cost
@@ -219,7 +219,7 @@ class Handlers:
             leader=replica.raft.leader,
             commit_index=replica.raft.commit,
             applied_index=replica.applied,
-            is_full=not self.space.majority_has_room(replica),
+            is_full=not self.space.majority_has_disk_space(replica),
         )
 
     async def changes(self, replica: Replica, request: KeyspaceRequest, context: RequestContext) -> bytes:
@@ -286,9 +286,9 @@ class Handlers:
 
     def _read(self, watcher: KeyspaceWatcher, account: LongWait) -> tuple[bytes, int]:
         """Return the next events, serialized, and the revision up to which they are complete."""
-        if account.is_room_scarce() and watcher.is_before_large_revision():
+        if account.is_response_memory_scarce() and watcher.is_before_large_revision():
             if not account.grow_response(limits.BATCH_RESPONSE_SIZE_BYTES_MAX):
-                raise no_room()  # `KvService` repeats the request when there is room.
+                raise no_response_memory()  # `KvService` repeats the request when memory is free.
         budget = Budget()
         batch = watcher.read(budget)
         events = b"" if batch is None else batch.data()

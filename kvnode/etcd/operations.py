@@ -27,7 +27,7 @@ from kvnode.routing.reads import ShardRead
 from kvnode.routing.retries import Retries
 from kvnode.routing.writes import StrongWrite, reused_request_id
 from kvnode.runtime.request_context import RequestContext
-from kvnode.runtime.response_memory import no_room
+from kvnode.runtime.response_memory import no_response_memory
 from kvnode.scheduling.scheduler import Scheduler
 from kvnode.shard.apply_result import ApplyResult, Unfinished
 from kvnode.shard.client_sessions import TxnResult
@@ -323,14 +323,18 @@ class ReadKeys(KeyspaceRead):
         evaluation.pauses_before_scans = self.services.prefetcher.is_cold
         self._run = _Run(replica, keyspace, evaluation, self.slices_of(replica, evaluation))
         if self._read_slice(self._run):
-            if self._large_reads.is_full() and not self.reserve_room():
-                # `KvService` repeats the request when there is room, and so does a forwarding node.
-                raise no_room(kind=ErrorKind.RESPONSES) if self.context.hops else no_room()
+            if self._large_reads.is_full() and not self.reserve_response_memory():
+                # `KvService` repeats the request when memory is free, and so does a forwarding node.
+                raise (
+                    no_response_memory(kind=ErrorKind.RESPONSES)
+                    if self.context.hops
+                    else no_response_memory()
+                )
             self._large_reads.add(self)
 
-    def reserve_room(self) -> bool:
-        """Count the response before its size is known. Return False if there is no room for it."""
-        # A forwarded read has no room of its own on this node, so the node that has sent it retries.
+    def reserve_response_memory(self) -> bool:
+        """Count the response before its size is known. Return False if there is no memory for it."""
+        # A forwarded read has no response memory on this node, so the node that has sent it retries.
         return not self.context.hops and self.context.long_wait.grow_response(
             limits.BATCH_RESPONSE_SIZE_BYTES_MAX
         )
@@ -426,7 +430,7 @@ class ReadDeletedKeys(ReadKeys):
         super().__init__(services, context, request, True, writes, large_reads)
         self._response = response
 
-    def reserve_room(self) -> bool:
+    def reserve_response_memory(self) -> bool:
         """Return True, because the write has taken effect and cannot start again."""
         return True
 
@@ -488,7 +492,7 @@ class LargeReads:
         self._defer(read.context.flow, "large read", partial(self._on_turn, read), read.context.timeline)
 
     def is_full(self) -> bool:
-        """Return True if a further read needs room in `ResponseMemory`. The largest read does not count."""
+        """Return True if a further read must reserve response memory. The largest read does not count."""
         sizes = [read.size_bytes for read in self._reads]
         return sum(sizes) - max(sizes, default=0) >= self.memory.keyspace_reads_bytes
 

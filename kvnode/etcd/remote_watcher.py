@@ -4,7 +4,7 @@ The node asks for the next events only when its client has taken the previous on
 unread response until then. Each request is authorized and routed like any other read.
 
 Invariant 15: if a full pool discards that response, the watch asks for the same events again when its stream
-is served. The transport cannot discard it, because a stream that waits for room has no blocked output.
+is served. The transport cannot discard it, because a stream that waits for memory has no blocked output.
 Small responses are discarded in the same way if too many of them wait (invariant 40).
 """
 

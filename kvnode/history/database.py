@@ -162,17 +162,17 @@ class Database:
 
     def trim(self, size_bytes_max: int) -> None:
         """Delete the oldest rows of each tier until the database fits."""
-        room_bytes = size_bytes_max
+        target_bytes = size_bytes_max
         while True:
             for table in _SHARES:
                 for tier in range(len(STEPS_MS)):
-                    surplus = _surplus(table, tier, _room_of(table, tier, room_bytes))
+                    surplus = _surplus(table, tier, _tier_size_bytes_max(table, tier, target_bytes))
                     # Small transactions keep the journal small.
                     while self._delete(f"delete from {table} where id in ({surplus} limit 100)"):
                         pass
-            if self.size_bytes <= size_bytes_max or not room_bytes:
+            if self.size_bytes <= size_bytes_max or not target_bytes:
                 return
-            room_bytes = 9 * room_bytes // 10
+            target_bytes = 9 * target_bytes // 10
 
     def _delete(self, sql: str) -> int:
         with self._connection as connection:
@@ -183,7 +183,7 @@ class Database:
         with other._connection as connection:
             for table in _SHARES:
                 for tier in range(len(STEPS_MS)):
-                    surplus = _surplus(table, tier, _room_of(table, tier, size_bytes_max))
+                    surplus = _surplus(table, tier, _tier_size_bytes_max(table, tier, size_bytes_max))
                     sql = f"select * from {table} where tier = {tier} and id not in ({surplus}) order by id"
                     for _, *row in self._connection.execute(sql):
                         connection.execute(f"insert into {table} values (null{', ?' * len(row)})", row)
@@ -255,8 +255,8 @@ class Database:
         return lines
 
 
-def _room_of(table: str, tier: int, size_bytes: int) -> int:
-    """Return a tier's part of a size. Even a small history has room for the hours of a week."""
+def _tier_size_bytes_max(table: str, tier: int, size_bytes: int) -> int:
+    """Return a tier's part of a size. Even a small history can store the hours of a week."""
     week_bytes = min(size_bytes // 4, _WEEK_BYTES) if (table, tier) == ("intervals", _TOP) else 0
     return max(week_bytes, int(_SHARES[table][tier] * size_bytes))
 

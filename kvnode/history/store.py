@@ -65,11 +65,11 @@ class HistoryStore:
 
     def fit(self, size_bytes_max: int, *, is_last: bool = False) -> None:
         """Use at most this much of the disk. `is_last` says that the node stops, so no retry would follow."""
-        has_room = size_bytes_max >= DISK_SIZE_BYTES_MIN
+        has_disk_space = size_bytes_max >= DISK_SIZE_BYTES_MIN
         self._disk_bytes_max = size_bytes_max - MARGIN_BYTES
         if self._opened is None and os.path.exists(self._directory / FILE_NAME):
             self._move_to_disk()
-        if not has_room:
+        if not has_disk_space:
             self._give_way()
         elif not self._is_on_disk and (is_last or self._monotonic() >= self._retry_at):
             self._move_to_disk()

@@ -41,7 +41,7 @@ from kvnode.shard.event_buffer import EventBuffer
 from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import META, after_prefix
-from kvnode.shard.space_budget import Room
+from kvnode.shard.space_budget import SpaceBudget
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.disk import OutOfSpace
 from kvnode.storage.memtable import Table
@@ -193,7 +193,7 @@ class ReplicaManager(Subsystem):
     driver: Driver
     flusher: Flusher
     sweeper: Sweeper
-    room: Room
+    space_budget: SpaceBudget
     store: Store
     store_worker: Worker
     transport: Transport
@@ -249,7 +249,7 @@ class ReplicaManager(Subsystem):
         hard_state = self.replica_set.hard_states.get(shard, HardState())
         self.replica_set.open(shard, voters, ShardRecovery(hard_state=hard_state._replace(commit=0)), former)
         replica = self._replicas[shard]
-        replica.room = self.room
+        replica.space_budget = self.space_budget
         replica.pending_writes.numbered = self._last_sequences.get(shard, 0)
         logger.info("replica added", shard=shard)
         self.driver.wake(shard)
@@ -276,7 +276,7 @@ class ReplicaManager(Subsystem):
             self.driver.write_hard_state(shard, state.term, state.vote)
             replica_set.open(shard, committed.shards[shard].now.voters, ShardRecovery(hard_state=state))
             child = self._replicas[shard]
-            child.room = self.room
+            child.space_budget = self.space_budget
             child.raft.is_frozen = False
             child.raft.on_disk_full(self.driver.out_of_space)
             child.inherit(inherited, before.term < first_term, self._loop.time())

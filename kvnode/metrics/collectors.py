@@ -318,7 +318,7 @@ def collect_storage(
     yield Sample(families.STORE_SIZE, (), store.size_bytes)
     yield Sample(families.STORE_USED, (), space.measured.used_bytes)
     yield Sample(families.STORE_LIMIT, (), space.measured.capacity.limit_bytes)
-    yield Sample(families.STORE_FULL, (), not space.has_room(me))
+    yield Sample(families.STORE_FULL, (), not space.has_disk_space(me))
     yield Sample(families.DISK_FREE, (), disk.free_bytes())
     yield Sample(families.OUT_OF_SPACE, (), driver.out_of_space)
     yield Sample(families.MEMTABLE_SIZE, (), sum(table.size_bytes for table in tables.values()))

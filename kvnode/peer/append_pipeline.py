@@ -1,6 +1,6 @@
 """Pipelines the Raft appends of all shards to one peer.
 
-The pipeline pulls: when it has room for a request, it asks each waiting shard for its next append, so the
+The pipeline pulls: when it may send another request, it asks each waiting shard for its next append, so the
 entries that have accumulated travel together. If the peer is unreachable, the pipeline retries after a
 backoff and queues no messages for it.
 """

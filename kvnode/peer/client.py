@@ -117,7 +117,7 @@ class PeerClient:
             self._eventual.clear()
             now = self._loop.time()
             request = replication_pb2.ReplicateEventualRequest()
-            room = limits.EVENTUAL_BATCH_WRITES_MAX
+            writes_left = limits.EVENTUAL_BATCH_WRITES_MAX
             size = limits.EVENTUAL_BATCH_SIZE_BYTES_MAX
             if refusals >= REFUSALS_BEFORE_PROBING:
                 size = PROBE_SIZE_BYTES
@@ -129,8 +129,10 @@ class PeerClient:
             ]
             self._rotation = (self._rotation + 1) % max(1, len(replicas))
             for replica in replicas[self._rotation :] + replicas[: self._rotation]:
-                batches = replica.pending_writes.batches_for(self.peer, replica.raft.leader, room, size, now)
-                room -= sum(len(batch.writes) for batch in batches)
+                batches = replica.pending_writes.batches_for(
+                    self.peer, replica.raft.leader, writes_left, size, now
+                )
+                writes_left -= sum(len(batch.writes) for batch in batches)
                 size -= sum(batch.ByteSize() for batch in batches)
                 request.batches.extend(batches)
             if request.batches:

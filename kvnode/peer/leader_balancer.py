@@ -83,15 +83,15 @@ class LeaderBalancer(Subsystem):
             raft.is_avoided = own.campaigns_last
             if not replica.is_leader:
                 continue
-            has_room = self.space.has_room(self.me)
+            has_disk_space = self.space.has_disk_space(self.me)
             best = best_leader(shard, raft.configuration.voters, able, self.me)
-            # A node without room may be unable to store a successor's first entry.
-            may_leave = has_room or self.transfer.others_are_a_majority(replica)
-            if may_leave and not has_room and self.space.should_transfer_leadership(replica):
+            # A node without disk space may be unable to store a successor's first entry.
+            may_leave = has_disk_space or self.transfer.others_are_a_majority(replica)
+            if may_leave and not has_disk_space and self.space.should_transfer_leadership(replica):
                 self.transfer.offer(replica)
             elif may_leave and own.is_avoided and able[best] < own:
                 self._hand_over(replica, best, able, now)
-            elif has_room:
+            elif has_disk_space:
                 leader.maybe_rebalance(raft, "" if best == self.me else best, now)
             self.driver.wake(shard)
 
@@ -116,7 +116,7 @@ class LeaderBalancer(Subsystem):
             and self.detector.state(name) == NODE_STATE_ACTIVE
             # If this node is full too, a full peer serves the deletes just as well.
             and (
-                self.space.has_room(name)
-                or not (self.space.has_room(self.me) or self.space.peers.is_stuck(name))
+                self.space.has_disk_space(name)
+                or not (self.space.has_disk_space(self.me) or self.space.peers.is_stuck(name))
             )
         )

@@ -28,7 +28,7 @@ from kvnode.peer.header import PeerHeaders, header_of
 from kvnode.peer.transport import PeerUnreachable, RelayStream, Transport
 from kvnode.runtime.deadlines import Deadlines, Expiring
 from kvnode.runtime.next_iteration import NextIteration
-from kvnode.runtime.response_memory import no_room
+from kvnode.runtime.response_memory import no_response_memory
 from kvnode.runtime.tasks import deliver
 from kvnode.types import NodeName, Seconds, Shard
 
@@ -57,7 +57,7 @@ class PeerCall(Expiring):
         """The time since which another node has served that shard, or a negative number."""
         self.fetch: asyncio.Task[None] | None = None
         """The task that fetches a newer cluster map, while the response waits for it."""
-        self.has_room_for: Callable[[int], bool] | None = None
+        self.has_response_memory_for: Callable[[int], bool] | None = None
         """Counts the size of a response that arrives in parts. If it returns False, the call fails."""
         self._parts: list[bytes] = []
         self._parts_bytes = 0
@@ -67,8 +67,12 @@ class PeerCall(Expiring):
         """Collect a part of the response, and return the response once it is complete."""
         if part.offset != self._parts_bytes:  # An injected fault has dropped or repeated a message.
             return None
-        if not part.offset and self.has_room_for is not None and not self.has_room_for(part.size_bytes):
-            self.finish(no_room())
+        if (
+            not part.offset
+            and self.has_response_memory_for is not None
+            and not self.has_response_memory_for(part.size_bytes)
+        ):
+            self.finish(no_response_memory())
             return None
         self._parts.append(part.data)
         self._parts_bytes += len(part.data)
@@ -78,7 +82,7 @@ class PeerCall(Expiring):
         """Stop waiting, and ask the peer to stop too. The call may still take effect."""
         if self._callback is not None:
             self._callback = None
-            self.has_room_for = None
+            self.has_response_memory_for = None
             self._parts.clear()
             self.lane.forget(self)
             if self.fetch is not None:

@@ -5,7 +5,7 @@ The receiver writes the rows to the shard's inactive side in small transactions,
 One last transaction switches sides, and keeps its own pending eventual writes. A crash leaves either the old
 state or the new one (invariant 47).
 
-A receiver without room for both states discards its replica, and the next transfer fills an empty one.
+A receiver without disk space for both states discards its replica, and the next transfer fills an empty one.
 Invariant: it does so only if a majority without it has every entry of its log that can be committed.
 
 Only a few snapshots are sent at once. Invariant: a FAILED peer never keeps another peer waiting, because a
@@ -75,15 +75,15 @@ PAUSE_FACTOR = 4
 """The pause also lasts this many times as long as the attempt, which may have written a whole shard."""
 EVENTS_SIZE_BYTES_MAX = limits.PEER_MESSAGE_SIZE_BYTES_MAX // 2 - 1024 * 1024
 """The events that fit into a snapshot's last chunk beside the largest row."""
-NO_ROOM_ADVICE = "Give this node more space, or delete keys, which makes the snapshot smaller"
+NO_DISK_SPACE_ADVICE = "Give this node more space, or delete keys, which makes the snapshot smaller"
 
 
 class _Refusal(NamedTuple):
-    """The pause after a snapshot did not fit. It ends early if there is more room than `room_bytes`."""
+    """The pause after a snapshot did not fit. It ends early if the disk space exceeds `space_bytes`."""
 
     backoff: Seconds
     until: Seconds
-    room_bytes: int
+    space_bytes: int
 
 
 @dataclass(eq=False)
@@ -301,7 +301,7 @@ class Snapshots:
             self.not_installed += 1
             self._discard(incoming)
             if isinstance(error, OutOfSpace):
-                self._on_no_room(incoming, request, str(error))
+                self._on_no_disk_space(incoming, request, str(error))
             else:
                 logger.warning("snapshot rejected", shard=request.shard, sender=sender, error=str(error))
             return replication_pb2.InstallSnapshotResponse(success=False)
@@ -361,10 +361,10 @@ class Snapshots:
             and not self._installs.closed
         )
 
-    def _on_no_room(
+    def _on_no_disk_space(
         self, incoming: IncomingSnapshot, request: replication_pb2.InstallSnapshotRequest, reason: str
     ) -> None:
-        """Discard the replica if that is safe and may make room. Otherwise refuse snapshots for a while."""
+        """Discard the replica if that is safe and may free enough space. Otherwise pause snapshots."""
         replica = incoming.replica
         shard = replica.shard
         sender = request.message.from_node
@@ -385,7 +385,7 @@ class Snapshots:
             self.discard_replica(shard)
         else:
             logger.warning(
-                "snapshot rejected", shard=shard, sender=sender, error=f"{reason}. {NO_ROOM_ADVICE}"
+                "snapshot rejected", shard=shard, sender=sender, error=f"{reason}. {NO_DISK_SPACE_ADVICE}"
             )
             self._pause(incoming, sender)
 
@@ -396,8 +396,8 @@ class Snapshots:
         backoff = min(2 * previous.backoff, PAUSE_MAX) if previous else PAUSE_MIN
         # The first attempt may have failed only because the snapshots of other shards arrived with it.
         until = now + max(backoff, PAUSE_FACTOR * (now - incoming.began_at) if previous else 0.0)
-        room_bytes = self.space.snapshot_room_bytes(sender) + self.space.measured.step_bytes_max
-        self._refusals[incoming.replica.shard] = _Refusal(backoff, until, room_bytes)
+        space_bytes = self.space.snapshot_space_bytes(sender) + self.space.measured.step_bytes_max
+        self._refusals[incoming.replica.shard] = _Refusal(backoff, until, space_bytes)
         self.space.on_snapshot_refused()
 
     def _admit(self, replica: Replica, sender: NodeName) -> bool:
@@ -407,8 +407,8 @@ class Snapshots:
         """
         shard = replica.shard
         refusal = self._refusals.get(shard)
-        room_bytes = self.space.snapshot_room_bytes(sender)
-        if refusal and self.driver.loop.time() < refusal.until and room_bytes <= refusal.room_bytes:
+        space_bytes = self.space.snapshot_space_bytes(sender)
+        if refusal and self.driver.loop.time() < refusal.until and space_bytes <= refusal.space_bytes:
             self.space.on_snapshot_refused()
             return False
         is_short = self.space.is_short_for_snapshots or not self._refusals.keys().isdisjoint(

@@ -484,7 +484,7 @@ class Process:
 
     def _status(self) -> str:
         node = self._node
-        is_full = not node.storage.space.has_room(node.me.node)
+        is_full = not node.storage.space.has_disk_space(node.me.node)
         return status_line(node.state, is_full, node.replicas, self._loop.time()) + self._status_suffix
 
     def _on_hangup(self) -> None:

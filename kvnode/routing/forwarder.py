@@ -35,8 +35,8 @@ class ForwardedRequest:
             self._callback = None
             self._forwarder.release(self)
 
-    def has_room_for(self, size_bytes: int) -> bool:
-        """Count a response that arrives in parts. Return False if a read finds no room for it."""
+    def has_response_memory_for(self, size_bytes: int) -> bool:
+        """Count a response that arrives in parts. Return False if a read finds no memory for it."""
         return self.context.long_wait.grow_response(size_bytes) or self.is_write
 
     def finish(self, outcome: Outcome) -> None:
@@ -127,7 +127,7 @@ class Forwarder:
             context.flow,
         )
         call.shard = shard
-        call.has_room_for = forwarded.has_room_for
+        call.has_response_memory_for = forwarded.has_response_memory_for
         forwarded.call = call
         return forwarded
 

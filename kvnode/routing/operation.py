@@ -329,7 +329,7 @@ class Operation(Expiring, Generic[R]):
         One commit may complete many writes. They have taken effect, so this wait ignores the deadline.
         """
         scheduler = self.services.scheduler
-        if scheduler.has_room:
+        if scheduler.has_work_budget:
             return False
         scheduler.defer(
             self.context.flow, "response", partial(self.resume, then, result), self.context.timeline

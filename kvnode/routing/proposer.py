@@ -156,7 +156,7 @@ class Proposer:
             )
 
     def _check_space(self, replica: Replica, growth: Growth, size_bytes: int, is_entry: bool = False) -> None:
-        """Raise the error of `Space.admit` unless the store has room.
+        """Raise the error of `Space.admit` unless the store has disk space.
 
         Every client write passes this check (invariant 31).
         """
@@ -166,7 +166,7 @@ class Proposer:
             space.admit(replica, growth, size_bytes)
         if is_entry:
             space.admit_entry(replica, size_bytes if growth is ADDS else 0)
-        else:  # An eventual write needs no peer. It stays pending until the peers have room.
+        else:  # An eventual write needs no peer. It stays pending until the peers have space.
             space.admit_eventual()
         if growth is ADDS:
             space.on_admitted(size_bytes)
@@ -184,7 +184,7 @@ class Proposer:
         return version is not None and version.value is not None
 
     def deletes_per_entry_max(self, count: int) -> int:
-        """Return `count`, or less if the node has no room to flush that many deletes."""
+        """Return `count`, or less if the node has no disk space to flush that many deletes."""
         return self._space.rows_per_shard_max(count)
 
     def shared_writes_max(self, shard: Shard) -> int:
@@ -383,18 +383,18 @@ class Proposer:
         return "all shards together" if is_full else ""
 
     def _admit_lease(self, replica: Replica, owner: int) -> None:
-        """Raise `Overloaded` if the shard or the node has no room for another lease of this user."""
+        """Raise `Overloaded` if the shard or the node is at its limit of leases for this user."""
         # Any unapplied entry may grant one lease. `replica.proposals` omits the entries of earlier leaders.
         in_flight = replica.raft.log.last_index - replica.applied
-        if not _has_room_for_lease([replica], owner, in_flight, limits.LEASES_PER_SHARD_MAX):
+        if not _is_within_lease_limit([replica], owner, in_flight, limits.LEASES_PER_SHARD_MAX):
             what = "leases are active or may be in flight"
             raise limits.reached(limits.LEASES_PER_SHARD_MAX, what, shard=replica.shard)
         limit = self._memory.leases_max
-        if not _has_room_for_lease(list(self._replicas.values()), owner, in_flight, limit):
+        if not _is_within_lease_limit(list(self._replicas.values()), owner, in_flight, limit):
             raise limits.reached(limit, "leases fit into node.memory_bytes", node=self._me)
 
 
-def _has_room_for_lease(replicas: list[Replica], owner: int, in_flight: int, limit: int) -> bool:
+def _is_within_lease_limit(replicas: list[Replica], owner: int, in_flight: int, limit: int) -> bool:
     tables = [each.machine.expiry.leases for each in replicas]
     total = sum([len(each.active) for each in tables]) + in_flight
     held = sum([each.held_by(owner) for each in tables]) + in_flight

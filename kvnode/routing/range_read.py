@@ -22,7 +22,7 @@ from kvnode.routing.range_page import COUNT_STEP_KEYS, Page, count_keys, read_pa
 from kvnode.routing.ranges import range_bounds
 from kvnode.routing.reads import ShardRead
 from kvnode.runtime.request_context import RequestContext
-from kvnode.runtime.response_memory import no_room
+from kvnode.runtime.response_memory import no_response_memory
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import counted_rows
 from kvnode.types import BOUNDED, EVENTUAL, SESSION, STRONG, Index, NodeName, Shard, Txn
@@ -104,7 +104,7 @@ class RangeRead(Operation[bytes]):
             self.context.long_wait.hold(size_bytes)
             self._held_bytes += size_bytes
             if not self.context.long_wait.grow_response(self._held_bytes):
-                raise no_room()  # `KvService` repeats the range when there is room.
+                raise no_response_memory()  # `KvService` repeats the range when memory is free.
 
     def _stale_shards(self) -> list[Shard]:
         """Return the shards whose replicas have exceeded the staleness bound while the others were prepared.
@@ -145,7 +145,7 @@ class RangeRead(Operation[bytes]):
 
     def _count_step(self, _: object) -> None:
         """Count a bounded number of keys, and then let other callers run."""
-        if not self.services.scheduler.has_room:
+        if not self.services.scheduler.has_work_budget:
             self.defer("RangeRead", self._count_step)
             return
         if self._uncounted:
@@ -175,7 +175,7 @@ class RangeRead(Operation[bytes]):
         The page is then read again. If transactions keep writing a shard's rows, that shard is read through
         its leader's lock queue.
         """
-        if not self.services.scheduler.has_room:
+        if not self.services.scheduler.has_work_budget:
             self.defer("RangeRead", self._read_page)
             return
         request = self._request

@@ -56,15 +56,16 @@ class ShardRead(Operation[R]):
     def advance(self) -> None:
         """Carry out the planner's next step."""
         services = self.services
-        if not services.scheduler.has_room_for_locks:
+        if not services.scheduler.has_lock_check_budget:
             self.defer(type(self).__name__)
             return
-        has_room = services.scheduler.has_room  # A read whose own checks use up the room must still proceed.
+        # A read whose own checks use up the work budget must still proceed.
+        has_work_budget = services.scheduler.has_work_budget
         self.check_layout()
         plan = services.planner.plan_read(self.read, self.context.may_forward)
         if not isinstance(plan, (Serve, WaitForWriter)) and self._is_meant_to_be_local():
             self.context.check_may_block("a replica that is recent enough")
-        if isinstance(plan, Serve) and not has_room:
+        if isinstance(plan, Serve) and not has_work_budget:
             self.defer(type(self).__name__)
         elif isinstance(plan, Serve):
             if not (
@@ -183,7 +184,7 @@ class Get(ShardRead[bytes]):
         staged: Version | None = None
         if (
             self.read.consistency == STRONG
-            and services.scheduler.has_room
+            and services.scheduler.has_work_budget
             and not services.prefetcher.is_cold
         ):
             staged = services.locks.claims.queue_of(plan.replica).committed_version(self._request.key)
@@ -249,7 +250,10 @@ class SharedGets(ShardRead[list[bytes]]):
                 break
             responses.append(response)
             size_bytes += len(response)
-            if size_bytes >= limits.BATCH_SHARED_GETS_SIZE_BYTES or not self.services.scheduler.has_room:
+            if (
+                size_bytes >= limits.BATCH_SHARED_GETS_SIZE_BYTES
+                or not self.services.scheduler.has_work_budget
+            ):
                 break
         self.finish(responses)
 

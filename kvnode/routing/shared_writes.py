@@ -76,7 +76,7 @@ class SharedWrites(Operation[list[Outcome]]):
 
     def advance(self) -> None:
         """Propose the entry or forward the writes. Finish without outcomes if they would have to wait."""
-        if not self.services.scheduler.has_room:
+        if not self.services.scheduler.has_work_budget:
             self.defer("StrongWrite")
             return
         plan = self.plan_write(self._shard, self._locks_in)

@@ -103,7 +103,8 @@ class StrongWrite(Operation[bytes]):
 
     def advance(self) -> None:
         """Propose the entry, forward the request, or wait."""
-        if not self.services.scheduler.has_room:  # Finding the locks and admitting the write may read rows.
+        # Finding the locks and admitting the write may read rows.
+        if not self.services.scheduler.has_work_budget:
             self.defer("StrongWrite")
             return
         if self.services.prefetcher.is_cold and self.waits_for_disk(self._rows_at_leader()):
@@ -148,7 +149,7 @@ class StrongWrite(Operation[bytes]):
         return {self._shard: rows_of(replica.machine, self.command())}
 
     def _on_turn(self, replica: Replica, _: object) -> None:
-        if not self.services.scheduler.has_room:  # One release may wake all the writes of a keyspace.
+        if not self.services.scheduler.has_work_budget:  # One release may wake all the writes of a keyspace.
             self.defer("StrongWrite", partial(self._on_turn, replica))
             return
         # Do not plan again. A younger transaction may have claimed the keys since this write left the
@@ -404,7 +405,7 @@ class EventualWrite(Operation[bytes]):
 
     def advance(self) -> None:
         """Accept the write on the local replica, or forward it."""
-        if not self.services.scheduler.has_room:
+        if not self.services.scheduler.has_work_budget:
             self.defer("EventualWrite")
             return
         self.check_not_paused()

@@ -56,7 +56,7 @@ class Call:
         raise NotImplementedError
 
     def release_when_sent(self, claim: Claim) -> None:
-        """Release the room of the response that was just passed to `respond`, once it has been sent."""
+        """Release the memory of the response that was just passed to `respond`, once it has been sent."""
         claim.release()
 
     def reject(self, error: KvnodeError, encoded: bytes, should_shed: Callable[[Seconds], bool]) -> None:

@@ -100,7 +100,7 @@ class Compaction(Subsystem):
         """Start a compaction, unless one is running.
 
         Raises:
-            NoSpace: The file system has no room for the copy.
+            NoSpace: The file system has no space for the copy.
             Unavailable: The node is stopping.
         """
         if self.status.running:
@@ -108,7 +108,7 @@ class Compaction(Subsystem):
         if self._tasks.closed:
             raise Unavailable("the node is stopping; compact it after its restart")
         if not self._is_repack_due() and not self._store.shards_with_inactive_rows:
-            self._make_room()
+            self._ensure_disk_space()
         usage = self._store.usage()
         self.status = cluster_pb2.CompactionStatus(
             running=True, total_bytes=usage.used_bytes, before_bytes=usage.file_bytes
@@ -116,7 +116,7 @@ class Compaction(Subsystem):
         self._space.is_compacting = True
         self._tasks.start(self._run(), "compact the store")
 
-    def _make_room(self) -> None:
+    def _ensure_disk_space(self) -> None:
         """Release the ballast if the copy needs its space. Raise `NoSpace` if that is not enough."""
         needed_bytes = self._store.usage().used_bytes + self._margin_bytes()
         disk = self._disk.usage()
@@ -155,10 +155,10 @@ class Compaction(Subsystem):
         try:
             await self._sweeper.finish()  # Each of its steps would abort the copy.
             try:
-                self._make_room()
+                self._ensure_disk_space()
             except NoSpace:
                 await self._repack()  # Partly empty pages count as in use, but the copy will not have them.
-                self._make_room()
+                self._ensure_disk_space()
             await self._has_free(self._store.usage().used_bytes + self._margin_bytes())
             await self._worker.submit(self._store.begin_compaction)
             while (

@@ -1,4 +1,4 @@
-"""Flushes the memtables to the store and truncates the WAL. Also makes room when the disk is full.
+"""Flushes the memtables to the store and truncates the WAL. Also frees space when the disk is full.
 
 All shards are frozen at the same moment, each at its applied index. Each shard is committed in one synced
 transaction with everything that this index implies. Only then may the WAL drop its records (invariant 14,
@@ -211,10 +211,10 @@ class Flusher(Subsystem):
         unflushed_bytes = sum(table.unflushed_bytes for table in self._tables.values())
         excess = (unflushed_bytes - throttle_bytes) / (pause_bytes - throttle_bytes)
         self._dirty_share = self._measure_dirty_share()
-        # Eventual writes are rejected once their room in the WAL is full, and rejections starve the flush.
+        # Eventual writes are rejected once their part of the WAL is full, and rejections starve the flush.
         eventual_share = self._space.log.eventual_bytes / self._space.layout.eventual_bytes
         excess = max(excess, 4 * max(self._dirty_share, eventual_share) - 3)
-        # After a failed flush, only the entries that delete can make room for the next one.
+        # After a failed flush, only the entries that delete can free disk space for the next one.
         can_flush = not self._space.has_flush_failed
         flush_bytes_per_s = self._committed_bytes / self._committing if self._committing and can_flush else 0
         self._driver.throttle.bytes_per_s = allowed_bytes_per_s(flush_bytes_per_s, excess)
@@ -291,7 +291,7 @@ class Flusher(Subsystem):
                 except OutOfSpace as error:
                     failure = str(error)
                     flushed = {shard: index for shard, index in flushed.items() if shard not in part}
-                    continue  # The deletes of the other shards may make room for this part.
+                    continue  # The deletes of the other shards may free disk space for this part.
                 except BaseException as error:
                     self._fatal_error = error
                     self._driver.fatal(error)
@@ -361,7 +361,7 @@ class Flusher(Subsystem):
         self._space.on_flush_failed()
         self._disk.release_ballast()
         self._retry_at = self._driver.loop.time() + FULL_RETRY_INTERVAL
-        # Deletes make room, so keep accepting entries for as long as memory allows.
+        # Deletes free disk space, so keep accepting entries for as long as memory allows.
         if self._is_out_of_memory():
             self._driver.set_out_of_space(True, reason)
 
@@ -371,11 +371,11 @@ class Flusher(Subsystem):
         )
 
     def on_space_wanted(self) -> None:
-        """Try to make room on a full disk, unless an attempt is already running."""
+        """Try to free space on a full disk, unless an attempt is already running."""
         if self._space_task is None or self._space_task.done():
-            self._space_task = self._tasks.start(self._make_room(), "make room")
+            self._space_task = self._tasks.start(self._free_disk_space(), "make room")
 
-    async def _make_room(self) -> None:
+    async def _free_disk_space(self) -> None:
         """Release the ballast, so that a flush can finish and truncate the WAL."""
         self._disk.release_ballast()
         # Blocked writes trigger this four times a second.
@@ -391,7 +391,7 @@ class Flusher(Subsystem):
             self._driver.set_out_of_space(False)
 
     async def close(self) -> None:
-        """Cancel the attempt to make room. Call this after the final flush."""
+        """Cancel the attempt to free disk space. Call this after the final flush."""
         if self._space_task is not None:
             self._space_task.cancel()
             await asyncio.gather(self._space_task, return_exceptions=True)

@@ -89,7 +89,7 @@ class HttpServer:
         return HttpConnection(self, peer, auth_context)
 
     def admit(self, connection: HttpConnection) -> bool:
-        """Register a connection, and return False if there is no room for it."""
+        """Register a connection, and return False if the connection limit rejects it."""
         if len(self.connections) >= min(CONNECTIONS_MAX, self._memory.connections_max):
             replaced = min(self.connections, key=lambda other: (other.is_authenticated, not other.is_idle))
             if replaced.is_authenticated and not replaced.is_idle:
@@ -172,7 +172,7 @@ class HttpConnection(asyncio.Protocol):
     # ---- `asyncio.Protocol` --------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Start serving, if the server has room."""
+        """Start serving, if the connection limit allows it."""
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(WRITE_SIZE_BYTES)
         portable.enable_tcp_keepalive(transport.get_extra_info("socket"), **TCP_KEEPALIVE)
@@ -457,7 +457,7 @@ class SingleRequestServer(HttpServer):
         return _SingleRequestConnection(self, peer, self._duration_max)
 
     def admit(self, connection: HttpConnection) -> bool:
-        """Register a connection, and return False if there is no room for it."""
+        """Register a connection, and return False if the connection limit rejects it."""
         return len(self.connections) < self._connections_max and super().admit(connection)
 
 

@@ -193,7 +193,7 @@ class Prefetcher:
         job.result()
         del self._busy[job]
         self._dispatch()
-        if self._scheduler.has_room:
+        if self._scheduler.has_work_budget:
             prefetch.on_job_done()
         else:  # The next probe may be as much work as the read.
             self._scheduler.defer("", "Prefetch", partial(self._on_turn, prefetch))

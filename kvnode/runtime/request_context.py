@@ -47,12 +47,12 @@ class LongWait:
         A negative size counts bytes that the request has dropped.
         """
 
-    def is_room_scarce(self) -> bool:
-        """Return True if a large response may not find room, so that it is worth asking before the read."""
+    def is_response_memory_scarce(self) -> bool:
+        """Return True if a large response may find no memory, so that it is worth asking before the read."""
         return False
 
     def grow_response(self, size_bytes: int) -> bool:
-        """Count the size of the unfinished response. Return False if the node has no room for it."""
+        """Count the size of the unfinished response. Return False if the node has no memory for it."""
         return True
 
 

@@ -1,9 +1,9 @@
 """Limits the memory of large responses that are being built or that their clients have not read yet.
 
-Invariant 15: a response gets room if it fits into its share of the memory budget. Beyond that limit, it
-gets room only if its connection holds little else, so a client that does not read delays only itself.
+Invariant 15: a response gets memory if it fits into its share of the memory budget. Beyond that limit, it
+gets memory only if its connection holds little else, so a client that does not read delays only itself.
 
-Many connections could still fill the memory. At twice the limit, a pool therefore has room only for
+Many connections could still fill the memory. At twice the limit, a pool therefore has memory only for
 users who have no other response, and cancels the responses on connections that their clients do not read.
 An anonymous connection counts as a user, but only while few anonymous connections hold responses. A small
 budget also ends these reserves.
@@ -32,7 +32,7 @@ PROGRESS_BYTES_MIN: Final = 16 * 1024
 Its responses take turns, so a single one may make no progress for longer.
 """
 ANONYMOUS_CONNECTIONS_MAX: Final = 16
-"""The anonymous connections with responses at which a full pool has no room for a further one."""
+"""The anonymous connections with responses at which a full pool has no memory for a further one."""
 
 
 class Sender(Protocol):
@@ -81,7 +81,7 @@ class ResponseMemory:
 
     @property
     def limit_bytes(self) -> int:
-        """The total up to which every response gets room."""
+        """The total up to which every response gets memory."""
         return self.budget.watch_responses_bytes if self._is_for_watches else self.budget.responses_bytes
 
     @property
@@ -90,7 +90,7 @@ class ResponseMemory:
             return self.budget.watch_responses_with_reserves_bytes
         return self.budget.responses_with_reserves_bytes
 
-    def has_room(self, claim: Claim, size_bytes: int) -> bool:
+    def has_memory(self, claim: Claim, size_bytes: int) -> bool:
         """Return True if the claim may grow to this size. A new claim does not overtake waiting ones."""
         return bool(claim.size_bytes or claim.connection not in self._waiting) and self._fits(
             claim, size_bytes
@@ -118,7 +118,7 @@ class ResponseMemory:
         return self._by_connection[claim.connection] == own and other_connections < ANONYMOUS_CONNECTIONS_MAX
 
     def is_excessive(self, claim: Claim) -> bool:
-        """Return True if the claim has no room, and the pool holds more than four times its limit."""
+        """Return True if the claim does not fit, and the pool holds more than four times its limit."""
         return self.total > 4 * self.limit_bytes and not self._fits(claim, claim.size_bytes)
 
     def _discard_stalled(self) -> None:
@@ -148,9 +148,9 @@ class ResponseMemory:
         if change < 0:
             self._schedule()
 
-    def enqueue(self, claim: Claim, size_bytes: int, on_room: Callable[[], None]) -> None:
-        """Give the claim this size when it fits, and then call `on_room`. Connections take turns."""
-        self._waiting.setdefault(claim.connection, {})[claim] = (size_bytes, on_room)
+    def enqueue(self, claim: Claim, size_bytes: int, on_granted: Callable[[], None]) -> None:
+        """Give the claim this size when it fits, and then call `on_granted`. Connections take turns."""
+        self._waiting.setdefault(claim.connection, {})[claim] = (size_bytes, on_granted)
         self._schedule()
 
     def on_sending(self, claim: Claim, sender: Sender) -> None:
@@ -171,18 +171,18 @@ class ResponseMemory:
             self._next_grant.schedule()
 
     def _grant(self) -> None:
-        """Give room to all claims that fit, because every new read behind a waiting one runs twice."""
+        """Give memory to all claims that fit, because every new read behind a waiting one runs twice."""
         turns = deque(self._waiting.items())
         while turns:
             connection, queue = turns.popleft()
-            claim, (size_bytes, on_room) = next(iter(queue.items()))
+            claim, (size_bytes, on_granted) = next(iter(queue.items()))
             if self._fits(claim, size_bytes):
                 del queue[claim], self._waiting[connection]
                 if queue:
                     self._waiting[connection] = queue
                     turns.append((connection, queue))
                 self.resize(claim, size_bytes)
-                on_room()
+                on_granted()
 
 
 def _counted(size_bytes: int) -> int:
@@ -193,7 +193,7 @@ def _counted(size_bytes: int) -> int:
 
 
 class Claim:
-    """The room of one call or stream. `connection` is the client's address, and `user` may be empty."""
+    """The memory of one call or stream. `connection` is the client's address, and `user` may be empty."""
 
     def __init__(self, memory: ResponseMemory, user: str, connection: str) -> None:
         self._memory = memory
@@ -202,36 +202,36 @@ class Claim:
         self.size_bytes = 0
 
     def grow(self, size_bytes: int) -> bool:
-        """Make the claim cover a response of this size. Return False if there is no room."""
+        """Make the claim cover a response of this size. Return False if there is no memory for it."""
         counted = _counted(size_bytes)
         if counted > self.size_bytes:
-            if not self._memory.has_room(self, counted):
+            if not self._memory.has_memory(self, counted):
                 return False
             self._memory.resize(self, counted)
         return True
 
     def set(self, size_bytes: int) -> None:
-        """Count a response of this size, whether or not there is room."""
+        """Count a response of this size, whether or not it fits."""
         if (counted := _counted(size_bytes)) != self.size_bytes:
             self._memory.resize(self, counted)
 
     async def wait(self, size_bytes: int, context: RequestContext) -> None:
         """Park the request until the claim covers this size. Raise `Overloaded` at its deadline."""
-        has_room = asyncio.Event()
+        granted = asyncio.Event()
         self.release()
         context.timeline.enter(RESPONSE_WAIT)
         with context.long_wait:
-            self._memory.enqueue(self, _counted(size_bytes), has_room.set)
-            await wait_for_event(has_room, context.deadline)
-        if not has_room.is_set():
-            raise no_room()
+            self._memory.enqueue(self, _counted(size_bytes), granted.set)
+            await wait_for_event(granted, context.deadline)
+        if not granted.is_set():
+            raise no_response_memory()
         context.timeline.enter(ADMISSION)
 
     @property
     def is_excessive(self) -> bool:
         """True if the response must not be passed to a transport that could never discard it.
 
-        The response to a write does not wait for room, so nothing else limits those.
+        The response to a write does not wait for memory, so nothing else limits those.
         """
         return self._memory.is_excessive(self)
 
@@ -240,13 +240,13 @@ class Claim:
         self._memory.on_sending(self, sender)
 
     def release(self, _: object = None) -> None:
-        """Free the room, and stop waiting for more."""
+        """Free the memory, and stop waiting for more."""
         self._memory.resize(self, 0)
         self._memory.end_wait(self)
 
 
 class StreamClaim(Claim):
-    """The room of a stream, which learns the size of its responses only by producing them."""
+    """The memory of a stream, which learns the size of its responses only by producing them."""
 
     def __init__(
         self, memory: ResponseMemory, user: str, connection: str, sender: Sender, wake: Callable[[], None]
@@ -259,9 +259,9 @@ class StreamClaim(Claim):
         sender.add_done_callback(self._on_call_done)
 
     def admit_request(self, queued_replies: int) -> None:
-        """Count the stream's queued replies. Raise `Overloaded` if the node has no room for another one.
+        """Count the stream's queued replies. Raise `Overloaded` if the node has no memory for another one.
 
-        Replies cannot wait for room like events, because a client may send all its requests before it reads.
+        Unlike events, replies cannot wait for memory: a client may send all its requests before it reads.
         """
         if self._wake is not None:
             self._count_replies(queued_replies)
@@ -273,12 +273,12 @@ class StreamClaim(Claim):
             )
 
     def hold_batch(self) -> bool:
-        """Count a fetched batch of events until `release_batch`. Return False if there is no room for it.
+        """Count a fetched batch of events until `release_batch`. Return False if it does not fit.
 
-        A stream that can send is about to take the batch, so it has twice the room of a stalled one. It needs
+        A stream that can send is about to take the batch, so it has twice a stalled one's memory. It needs
         a limit too, because a stream on grpcio never counts as blocked.
         """
-        can_send = not self._sender.is_blocked and self._has_room
+        can_send = not self._sender.is_blocked and self._has_memory
         count_max = self._memory.budget.remote_watch_batches_max * (2 if can_send else 1)
         if self._fetched_batches and self._memory.fetched_batches >= count_max:
             return False
@@ -301,12 +301,12 @@ class StreamClaim(Claim):
         self.release()
 
     @property
-    def _has_room(self) -> bool:
-        return self.size_bytes > 0 or self._memory.has_room(self, 0)
+    def _has_memory(self) -> bool:
+        return self.size_bytes > 0 or self._memory.has_memory(self, 0)
 
     def may_produce(self) -> bool:
         """Return True if the stream may produce responses now. Otherwise `wake` is called when it may."""
-        if self._wake is None or self._has_room:
+        if self._wake is None or self._has_memory:
             return True
         self._memory.enqueue(self, self._memory.limit_bytes // 8, self._wake)
         return False
@@ -322,11 +322,11 @@ class StreamClaim(Claim):
         """Stop waiting. Unread responses still count, but the stream's last ones neither wait nor count."""
         self._wake = None
         self._memory.end_wait(self)
-        self.keep_for(self._sender)  # The stream may hold room that it was granted but has not used.
+        self.keep_for(self._sender)  # The stream may hold memory that it was granted but has not used.
 
 
-def no_room(**metadata: object) -> Overloaded:
-    """Return the error for a read whose response has found no room."""
+def no_response_memory(**metadata: object) -> Overloaded:
+    """Return the error for a read whose response has found no memory."""
     return Overloaded(
         "the node has no room for more responses that clients have not read yet; read the earlier responses "
         "and try again",

@@ -186,6 +186,6 @@ class ShardGc(Subsystem):
             return
         self._collecting.pop(shard, None)
         with suppress(CorruptRow):  # Skip the shard until it is repaired.
-            if replica.maybe_collect_history(count_max, not self._space.majority_has_room(replica)):
+            if replica.maybe_collect_history(count_max, not self._space.majority_has_disk_space(replica)):
                 self._collecting[shard] = None
                 self._driver.wake(shard)

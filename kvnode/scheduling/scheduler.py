@@ -130,7 +130,7 @@ class Scheduler:
         )
 
     @property
-    def has_room(self) -> bool:
+    def has_work_budget(self) -> bool:
         """True if a request that has started may read rows now. One read index can release thousands.
 
         While others wait, the requests that continue outside their own turns read no more than a turn would.
@@ -147,7 +147,7 @@ class Scheduler:
         self._meter.total += work
 
     @property
-    def has_room_for_locks(self) -> bool:
+    def has_lock_check_budget(self) -> bool:
         """True if a request may check locks now. Reading rows alone does not delay such checks."""
         return self._lock_work < limits.REQUESTS_WORK_MAX
 
@@ -157,7 +157,7 @@ class Scheduler:
         self._meter.total += work
 
     def defer(self, flow: str, kind: str, resume: Callable[[], None], timeline: Timeline = UNTIMED) -> Job:
-        """Call `resume` in a later turn, in which `has_room` is true."""
+        """Call `resume` in a later turn, in which `has_work_budget` is true."""
         job = Job(flow, resume, timeline, QUEUE)
         self.turns.push(kind, job)
         self._schedule()
@@ -178,12 +178,12 @@ class Scheduler:
     def run(
         self, flow: str, kind: str, job: Callable[[], T], timeline: Timeline = UNTIMED
     ) -> asyncio.Future[T]:
-        """Return a future for the outcome of `job`, which runs as soon as `has_room` is true.
+        """Return a future for the outcome of `job`, which runs as soon as `has_work_budget` is true.
 
         This is for work whose size is not known in advance.
         """
         outcome: asyncio.Future[T] = self._loop.create_future()
-        if self.has_room:
+        if self.has_work_budget:
             outcome.set_result(job())
         else:
             self.defer(flow, kind, partial(_complete, outcome, job), timeline)
@@ -252,7 +252,7 @@ class Scheduler:
         self._begin_iteration()
         turn = limits.TURN_WORK // self._divisor
         self._owed_work = max(0, min(self._owed_work - turn, DEBT_TURNS_MAX * turn))
-        while self.writes.length and self._has_seats and self.has_room:
+        while self.writes.length and self._has_seats and self.has_work_budget:
             job = self.writes.pop()
             seats = self.seats
             self._is_seating = True

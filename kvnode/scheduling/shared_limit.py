@@ -3,7 +3,7 @@
 Any flow may use the whole limit. Above it, there is a reserve of an eighth for the flows that hold clearly
 less than the average. A flow that has caused the shortage therefore cannot take the reserve, however many
 connections it is spread over. A flow in the reserve must leave an eighth of what it holds free, so a second
-heavy flow leaves room for a third. That is the dynamic threshold of Choudhury and Hahne (IEEE/ACM
+heavy flow leaves capacity for a third. That is the dynamic threshold of Choudhury and Hahne (IEEE/ACM
 Transactions on Networking, 1998).
 """
 
@@ -53,8 +53,8 @@ class SharedLimit:
         if total + amount <= limit:
             return True
         held = self.by_flow.get(flow, 0)
-        has_room = with_margin(total, held) < max(limit, self._unreserved) + limit // 8
-        return has_room and is_modest(held, total, len(self.by_flow))
+        is_within_margin = with_margin(total, held) < max(limit, self._unreserved) + limit // 8
+        return is_within_margin and is_modest(held, total, len(self.by_flow))
 
     def error(self, limit: int) -> Overloaded:
         """Return the error for a flow that `admits` has refused."""

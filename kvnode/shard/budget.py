@@ -81,7 +81,7 @@ def too_much_work() -> str:
 class SpaceAllowance:
     """The space that a shard's entries take beyond their own size. This is replicated state.
 
-    The limit is a value of the running total, so all entries in flight share the room that the leader saw.
+    The limit is a value of the running total, so all entries in flight share the space that the leader saw.
     """
 
     def __init__(self, total: int) -> None:

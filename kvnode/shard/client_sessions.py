@@ -152,7 +152,7 @@ class _User:
     def __init__(self, number: int) -> None:
         self.number = number
         self.horizon: Hlc = 0
-        """The latest activity timestamp of any session of this user that was evicted to make room."""
+        """The latest activity timestamp of any session of this user that was evicted at a limit."""
         self.sessions: OrderedDict[bytes, _Session] = OrderedDict()
         self.size_bytes = 0
         self.response_bytes = 0

@@ -51,7 +51,7 @@ from kvnode.shard.proposals import PendingProposal, Proposals
 from kvnode.shard.ready import DurablePosition, Ready, Reply
 from kvnode.shard.row_layout import DATA
 from kvnode.shard.sequencer import Sequencer
-from kvnode.shard.space_budget import ENTRY_OVERHEAD_BYTES, Room
+from kvnode.shard.space_budget import ENTRY_OVERHEAD_BYTES, SpaceBudget
 from kvnode.shard.staleness import StalenessTracker
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.waiters import ShardWaiters
@@ -180,7 +180,7 @@ class Replica:
         self._pending_rows = PendingWriteRows()
         self._mark: MarkEntry | None = None
         self._marked_up_to: Index = 0
-        self.room: Room | None = None
+        self.space_budget: SpaceBudget | None = None
         """Limits the entries and eventual writes that the replica accepts and sequences. None means no limit.
         """
         self.space_allowance = 0
@@ -339,8 +339,8 @@ class Replica:
 
     def _record(self, write: Write) -> None:
         self._eventual_due.append(write)
-        if self.room is not None:
-            self.room.on_recorded(write.size_bytes)
+        if self.space_budget is not None:
+            self.space_budget.on_recorded(write.size_bytes)
 
     def _latest_pending_at(self, key: bytes) -> list[Write]:
         """Return each origin's last write of the key that is blocked or pending."""
@@ -393,9 +393,9 @@ class Replica:
         """Remove the new entries for which the node has no space. Return True if there were any."""
         last_index = self.raft.log.last_index
         known = last_index - append.previous_index
-        if self.room is None or not 0 <= known < len(append.entries) or append.term < self.raft.term:
+        if self.space_budget is None or not 0 <= known < len(append.entries) or append.term < self.raft.term:
             return False
-        count = known + self.room.entries_to_take(
+        count = known + self.space_budget.entries_to_take(
             self.shard, append.entries[known:], append.commit - last_index, append.term
         )
         if count == len(append.entries):
@@ -410,8 +410,8 @@ class Replica:
             progress.context = gc.FollowerReport(result.eventual_floor, result.unplaced_life)
             # Watchers on the follower see an entry only after the follower learns that it is committed.
             progress.eager_commit = result.watched
-            if self.room is not None and result.success:
-                self.room.on_peer_room(sender, result.room_bytes)
+            if self.space_budget is not None and result.success:
+                self.space_budget.on_peer_disk_space(sender, result.room_bytes)
         self.raft.on_append_result(sender, result, now)
 
     def on_eventual(self, batch: replication_pb2.EventualBatch, token: object, now: Seconds) -> None:
@@ -426,12 +426,12 @@ class Replica:
                 batch = replication_pb2.EventualBatch(
                     node=batch.node, incarnation=batch.incarnation, sequenced=batch.sequenced
                 )
-            room = self.room
-            room_bytes = UNLIMITED if room is None else room.bytes_to_hold(self.shard)
+            space_budget = self.space_budget
+            growth_bytes_max = UNLIMITED if space_budget is None else space_budget.bytes_to_hold(self.shard)
             # The leader must accept a write of any size, or that write would block its origin forever.
-            writes = self.pending_writes.on_batch(batch, held, now, room_bytes, self.is_leader)
-            if room is not None:
-                room.on_admitted(sum(write.growth_bytes for write in writes))
+            writes = self.pending_writes.on_batch(batch, held, now, growth_bytes_max, self.is_leader)
+            if space_budget is not None:
+                space_budget.on_admitted(sum(write.growth_bytes for write in writes))
             for write in writes:
                 self._record(write)
             held = self.pending_writes.held(origin)
@@ -741,7 +741,7 @@ class Replica:
         while self.takes_proposals:
             if meter.total >= work_end and self.pending_writes.size:
                 return True
-            writes = self._sequencer.next(now, self.room, is_urgent)
+            writes = self._sequencer.next(now, self.space_budget, is_urgent)
             if not writes:
                 break
             meter.total += rules.WRITE_COST * len(writes)
@@ -790,7 +790,7 @@ class Replica:
     def _complete(self, result: ShardAppendResult) -> None:
         """Add the fields of an append response that Raft does not know."""
         result.applied = self.applied
-        result.room_bytes = 0 if self.room is None else self.room.reported_bytes
+        result.room_bytes = 0 if self.space_budget is None else self.space_budget.reported_bytes
         result.watched = self.machine.events.is_watched
         result.eventual_floor = self.pending_writes.floor(self.machine.announced)
         result.unplaced_life = self.pending_writes.oldest_pending_incarnation()
@@ -824,20 +824,20 @@ class Replica:
         if machine.applied >= last:
             return False
         budget = Budget(machine.meter, rules.APPLY_WORK_MAX)
-        room = self.room
-        page_bytes = 0 if room is None else room.page_bytes
+        space_budget = self.space_budget
+        page_bytes = 0 if space_budget is None else space_budget.page_bytes
         flush_bytes_max = self._flush_bytes(page_bytes) + (
-            UNLIMITED if room is None else room.apply_room_bytes
+            UNLIMITED if space_budget is None else space_budget.flush_budget_bytes
         )
-        log_room_bytes = UNLIMITED if room is None else room.applied_room_bytes
-        has_room = True
+        free_log_bytes = UNLIMITED if space_budget is None else space_budget.free_applied_log_bytes
+        has_apply_budget = True
         for index in range(machine.applied + 1, last + 1):
             # Admission cannot bound a flush: it does not see a backlog, or the pages that deletes will copy.
-            has_room = self._flush_bytes(page_bytes) < flush_bytes_max and log_room_bytes > 0
-            if not has_room:
+            has_apply_budget = self._flush_bytes(page_bytes) < flush_bytes_max and free_log_bytes > 0
+            if not has_apply_budget:
                 break
             entry = raft.log.entry(index)
-            log_room_bytes -= len(entry.data) + ENTRY_OVERHEAD_BYTES
+            free_log_bytes -= len(entry.data) + ENTRY_OVERHEAD_BYTES
             try:
                 self._apply_entry(entry)
             except CorruptRow as damaged:
@@ -845,14 +845,14 @@ class Replica:
                 break
             if budget.left <= 0:
                 break
-        if room is not None:
-            room.applied_room_bytes = log_room_bytes
-            room.apply_room_bytes = flush_bytes_max - self._flush_bytes(page_bytes)
+        if space_budget is not None:
+            space_budget.free_applied_log_bytes = free_log_bytes
+            space_budget.flush_budget_bytes = flush_bytes_max - self._flush_bytes(page_bytes)
         self.staleness_tracker.on_applied(self.applied)
         self._update_lease_time_estimate()
         if lookahead is not None and not lookahead.is_waiting:
             last = raft.applicable
-        return has_room and machine.applied < last
+        return has_apply_budget and machine.applied < last
 
     def _update_lease_time_estimate(self) -> None:
         expiry = self.machine.expiry

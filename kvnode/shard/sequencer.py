@@ -11,7 +11,7 @@ from collections.abc import Callable
 from kvnode import limits, rules
 from kvnode.protocol.eventual.pending import UNLIMITED, PendingWrites
 from kvnode.protocol.eventual.write import Write
-from kvnode.shard.space_budget import Room
+from kvnode.shard.space_budget import SpaceBudget
 from kvnode.shard.state_machine import StateMachine
 from kvnode.types import Seconds
 
@@ -57,8 +57,10 @@ class Sequencer:
         """Record that the oldest entry in flight has been applied."""
         del self._in_flight[:1]
 
-    def next(self, now: Seconds, room: Room | None = None, is_urgent: bool = False) -> list[Write]:
-        """Return the writes of the next entry, or none if no entry is due or `room` has no space for one.
+    def next(
+        self, now: Seconds, space_budget: SpaceBudget | None = None, is_urgent: bool = False
+    ) -> list[Write]:
+        """Return the writes of the next entry, or none if no entry is due or fits into `space_budget`.
 
         If `is_urgent` is set, the entry does not wait for further writes.
         """
@@ -70,7 +72,7 @@ class Sequencer:
         waiting = self._machine.eventual.blocked
         if now < self.due and not is_urgent:
             return []
-        log_bytes = UNLIMITED if room is None else room.bytes_to_propose()
+        log_bytes = UNLIMITED if space_budget is None else space_budget.bytes_to_propose()
         if (
             log_bytes <= 0
             or sum(self._in_flight) + 1 > limits.SEQUENCE_ENTRIES_IN_FLIGHT_MAX
@@ -80,18 +82,20 @@ class Sequencer:
         ):
             self.due = None  # No timer is needed: the apply that lifts the limit causes another call.
             return []
-        room_bytes = UNLIMITED if room is None else room.bytes_to_sequence(self._pending.shard)
+        growth_bytes_max = (
+            UNLIMITED if space_budget is None else space_budget.bytes_to_sequence(self._pending.shard)
+        )
         writes = self._pending.next_to_sequence(
             self._machine.eventual.sequenced,
             limits.SEQUENCE_ENTRY_WRITES_MAX,
             min(limits.SEQUENCE_ENTRY_SIZE_BYTES_MAX, log_bytes),
-            room_bytes,
+            growth_bytes_max,
             self._work_of,
             now,
         )
         if writes:
-            if room is not None:
-                room.on_sequenced(self._pending.shard, sum(write.growth_bytes for write in writes))
+            if space_budget is not None:
+                space_budget.on_sequenced(self._pending.shard, sum(write.growth_bytes for write in writes))
             by_size = sum(write.size_bytes for write in writes) / limits.SEQUENCE_ENTRY_SIZE_BYTES_MAX
             self._in_flight.append(min(1.0, max(by_size, len(writes) / limits.SEQUENCE_ENTRY_WRITES_MAX)))
         self.due = self.due if writes else None

@@ -26,19 +26,19 @@ class Growth(Enum):
     """The write completes earlier work or keeps the cluster running. A full node accepts it."""
 
 
-class Room(Protocol):
+class SpaceBudget(Protocol):
     """Limits what a node takes from its peers, logs and applies. `space.accounting` implements it."""
 
-    apply_room_bytes: int
+    flush_budget_bytes: int
     """The bytes by which applying entries may still enlarge the next flush. Replicas subtract from it."""
-    applied_room_bytes: int
+    free_applied_log_bytes: int
     """The size of the entries that may still be applied before a flush ends. Replicas subtract from it."""
     reported_bytes: int
     """The `room_bytes` for append responses."""
     page_bytes: int
     """The bytes that a flush needs for each changed row, because it copies the row's page."""
 
-    def on_peer_room(self, peer: NodeName, reported_bytes: int) -> None: ...
+    def on_peer_disk_space(self, peer: NodeName, reported_bytes: int) -> None: ...
     def entries_to_take(self, shard: Shard, entries: list[LogEntry], committed: int, term: Term) -> int: ...
     def bytes_to_hold(self, shard: Shard) -> int: ...
     def on_admitted(self, size_bytes: int) -> None: ...

@@ -48,7 +48,7 @@ Answer = TypeVar("Answer")
 Steps = Generator[Locks | Command | None, ApplyResult, Answer]
 """The steps of a handler.
 
-- `Locks`: wait until no other transaction holds a conflicting lock, and the shard has room for a vote.
+- `Locks`: wait until no other transaction holds a conflicting lock, and the shard has prepare capacity.
 - `Command`: propose the command and send back its result.
 - None: wait until every entry that may be committed by now has been applied.
 """

@@ -204,9 +204,9 @@ class TransactionTable:
     @property
     def is_full(self) -> bool:
         """True if no further transaction can be prepared."""
-        return not self.has_room(0, 0, 0)
+        return not self.has_prepare_capacity(0, 0, 0)
 
-    def has_room(self, count: int, size_bytes: int, ranges: int) -> bool:
+    def has_prepare_capacity(self, count: int, size_bytes: int, ranges: int) -> bool:
         """Return True if a transaction could be prepared after `count` others with these totals."""
         return (
             len(self.prepared) + count < rules.TRANSACTIONS_PREPARED_PER_SHARD_MAX

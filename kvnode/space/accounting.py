@@ -50,7 +50,7 @@ OVERRUN_TIME: Final[Seconds] = 1.0
 ARCHIVE_SHARE: Final = 16
 """Archived tombstones take at most this fraction of the store's limit, so that deletes still free space."""
 AMPLE_RESERVES: Final = 2
-"""A node reports its room only while that is smaller than this multiple of its reserve."""
+"""A node reports its free disk space only while that is smaller than this multiple of its reserve."""
 
 
 class Driver(Protocol):
@@ -95,19 +95,19 @@ class Space:
         """False if `admit` would accept any write within the headroom, so the proposer can skip it."""
         self.headroom_bytes = 0
         """The bytes that writes may add before the next tick."""
-        self._burst_room_bytes = 0
+        self._flush_slack_left_bytes = 0
         """The bytes that writes may add before the next tick without making the next flush too large."""
-        self._pending_room_bytes = 0
+        self._free_pending_memory_bytes = 0
         """The memory that pending eventual writes may still take before the next tick."""
-        self._floor_room_bytes = 0
+        self._floor_headroom_bytes = 0
         """The bytes that entries may add before the next tick without reaching the floor."""
         self._in_flight_bytes = layout.proposed_bytes
         """The size of the uncommitted entries that the node still takes beyond its floor."""
         self.reported_bytes = 0
-        self.apply_room_bytes = 0
-        self.applied_room_bytes = 0
+        self.flush_budget_bytes = 0
+        self.free_applied_log_bytes = 0
         self.page_bytes = 0
-        """See `shard.space_budget.Room` for these four."""
+        """See `shard.space_budget.SpaceBudget` for these four."""
         self.report = SpaceReport()
         """The report that heartbeats carry to the peers."""
         self._measured_at = self._driver.time()
@@ -118,7 +118,7 @@ class Space:
         self._stuck_until: Seconds = 0.0
         self._wants_gc_until: Seconds = 0.0
         for replica in self._replicas.values():
-            replica.room = self
+            replica.space_budget = self
         self.tick()
 
     # ---- accounting ----------------------------------------------------------------------------------------
@@ -141,30 +141,32 @@ class Space:
         self._set_full(is_short or measured.has_unusable_pages or self.has_flush_failed)
         if now <= self._full_since + SETTLE_TIME:
             self._used_when_settled = measured.used_bytes
-        self._burst_room_bytes = max(0, measured.flush_slack_bytes())
+        self._flush_slack_left_bytes = max(0, measured.flush_slack_bytes())
         for shard, replica in self._replicas.items():
             replica.raft.on_disk_full(self._driver.out_of_space or now < self._overrun_until.get(shard, now))
             if replica.is_leader and replica.pending_writes.size and replica.pending_writes.has_unproposed:
-                self._driver.wake(shard)  # Its writes may have been waiting for room.
-        self._pending_room_bytes = self._memory.pending_room_bytes(*pending_totals(self._replicas.values()))
-        self._floor_room_bytes = capacity.floor_bytes - taken_bytes
+                self._driver.wake(shard)  # Its writes may have been waiting for disk space.
+        self._free_pending_memory_bytes = self._memory.free_pending_memory_bytes(
+            *pending_totals(self._replicas.values())
+        )
+        self._floor_headroom_bytes = capacity.floor_bytes - taken_bytes
         if taken_bytes < capacity.promised_bytes:
             self._in_flight_bytes = self.layout.proposed_bytes
         self._in_flight_bytes = min(
             self._in_flight_bytes, max(capacity.reserve_bytes // 4, FLUSH_SIZE_BYTES_MIN)
         )
         self._grant_allowances()
-        self._grant_apply_room()
+        self._grant_apply_budgets()
         self._update_report(capacity.promised_bytes - taken_bytes, now)
         self.is_restricted = self._is_any_node_full() or self.is_flush_behind()
 
-    def _update_report(self, room_bytes: int, now: Seconds) -> None:
+    def _update_report(self, free_store_bytes: int, now: Seconds) -> None:
         measured = self.measured
         is_stuck = self._driver.out_of_space or now < self._stuck_until
         if is_stuck or not self._can_grow:
-            room_bytes = 0
-        is_ample = room_bytes > AMPLE_RESERVES * measured.capacity.reserve_bytes
-        self.reported_bytes = 0 if is_ample else 1 + max(0, room_bytes)
+            free_store_bytes = 0
+        is_ample = free_store_bytes > AMPLE_RESERVES * measured.capacity.reserve_bytes
+        self.reported_bytes = 0 if is_ample else 1 + max(0, free_store_bytes)
         self.report = SpaceReport(
             room_bytes=self.reported_bytes,
             used_bytes=measured.used_bytes,
@@ -181,33 +183,35 @@ class Space:
         return not (self.has_flush_failed or self.measured.has_unusable_pages)
 
     def _grant_allowances(self) -> None:
-        """Divide the room of the next flush among the shards, for what their entries store beyond their size.
+        """Divide the next flush's space among the shards, for what their entries store beyond their size.
 
-        Some room remains when admission stops, so that the entries in flight keep their history. Half of the
-        room is for the shards with keyspaces, which need far more than the others.
+        Some space remains when admission stops, so that the entries in flight keep their history. Half of the
+        space is for the shards with keyspaces, which need far more than the others.
         """
-        room_bytes = max(0, self.measured.flush_slack_bytes() + self.measured.flush_size_bytes_max() // 2)
+        allowance_bytes = max(
+            0, self.measured.flush_slack_bytes() + self.measured.flush_size_bytes_max() // 2
+        )
         for peer in self.peers.reports.values():
-            room_bytes = min(room_bytes, peer.allowance_bytes or room_bytes)
+            allowance_bytes = min(allowance_bytes, peer.allowance_bytes or allowance_bytes)
         replicas = self._replicas.values()
         with_keyspaces = sum(1 for replica in replicas if replica.machine.keyspaces.by_name)
         for replica in replicas:
-            share_bytes = room_bytes // (2 * len(replicas))
+            share_bytes = allowance_bytes // (2 * len(replicas))
             if replica.machine.keyspaces.by_name:
-                share_bytes += room_bytes // (2 * with_keyspaces)
+                share_bytes += allowance_bytes // (2 * with_keyspaces)
             replica.space_allowance = replica.machine.rows.space.total + max(1, share_bytes)
 
-    def _grant_apply_room(self) -> None:
+    def _grant_apply_budgets(self) -> None:
         """Let entries be applied until the next flush would be too large. The others wait for that flush."""
         measured = self.measured
-        was_exhausted = min(self.apply_room_bytes, self.applied_room_bytes) <= 0
+        was_exhausted = min(self.flush_budget_bytes, self.free_applied_log_bytes) <= 0
         self.page_bytes = measured.usage.page_bytes
-        self.apply_room_bytes = measured.flush_slack_bytes() + measured.flush_size_bytes_max() // 2
-        self.applied_room_bytes = self.layout.applied_bytes - self.log.applied_bytes()
-        if self.has_flush_failed:  # Only the entries that delete can make room for the next one.
-            self.apply_room_bytes = UNLIMITED
-            self.applied_room_bytes += self.layout.proposed_bytes + self.layout.committed_bytes
-        if was_exhausted and min(self.apply_room_bytes, self.applied_room_bytes) > 0:
+        self.flush_budget_bytes = measured.flush_slack_bytes() + measured.flush_size_bytes_max() // 2
+        self.free_applied_log_bytes = self.layout.applied_bytes - self.log.applied_bytes()
+        if self.has_flush_failed:  # Only the entries that delete can free disk space for the next one.
+            self.flush_budget_bytes = UNLIMITED
+            self.free_applied_log_bytes += self.layout.proposed_bytes + self.layout.committed_bytes
+        if was_exhausted and min(self.flush_budget_bytes, self.free_applied_log_bytes) > 0:
             for shard, replica in self._replicas.items():
                 if replica.applied < replica.raft.applicable:
                     self._driver.wake(shard)
@@ -218,7 +222,7 @@ class Space:
             return False
         voters = [name for name in replica.raft.voters if not self._detector.is_silent(name)]
         stuck = [self.peers.reports[name].allowance_bytes for name in voters if self.peers.is_stuck(name)]
-        if not stuck and self.majority_has_room(replica):
+        if not stuck and self.majority_has_disk_space(replica):
             return False
         share_bytes = min([self.measured.capacity.reserve_bytes // 8, *stuck]) // len(self._replicas)
         return replica.machine.clients.response_bytes > max(share_bytes, FLUSH_SIZE_BYTES_MIN)
@@ -259,22 +263,22 @@ class Space:
 
     # ---- peers ---------------------------------------------------------------------------------------------
 
-    def on_peer_room(self, peer: NodeName, reported_bytes: int) -> None:
-        """Record the room in a follower's append response."""
-        self.peers.on_room(peer, reported_bytes)
+    def on_peer_disk_space(self, peer: NodeName, reported_bytes: int) -> None:
+        """Record the free disk space in a follower's append response."""
+        self.peers.on_disk_space(peer, reported_bytes)
 
-    def has_room(self, name: NodeName) -> bool:
+    def has_disk_space(self, name: NodeName) -> bool:
         """Return False if this node, or that peer, is full or cannot take entries."""
         if name == self._me:
             return not (self.is_full or self.report.is_full or self._driver.out_of_space)
         return not self.peers.is_full(name)
 
-    def majority_has_room(self, replica: Replica) -> bool:
-        """Return True if no voter is full, or if the reachable voters with room form a majority."""
-        votes = {name: self.has_room(name) for name in replica.raft.voters}
+    def majority_has_disk_space(self, replica: Replica) -> bool:
+        """Return True if no voter is full, or if the reachable voters with disk space form a majority."""
+        votes = {name: self.has_disk_space(name) for name in replica.raft.voters}
         if all(votes.values()):
             return True
-        votes = {name: has_room and self._is_reachable(name) for name, has_room in votes.items()}
+        votes = {name: has_disk_space and self._is_reachable(name) for name, has_disk_space in votes.items()}
         return replica.raft.configuration.has_won(votes)
 
     def should_transfer_leadership(self, replica: Replica) -> bool:
@@ -283,12 +287,12 @@ class Space:
             return True
         # Replicas with equal disks fill up together, and their reports take a moment to arrive.
         has_reports = self._driver.time() > self._full_since + 2 * MEASURE_INTERVAL
-        return has_reports and self.majority_has_room(replica)
+        return has_reports and self.majority_has_disk_space(replica)
 
     def rows_per_shard_max(self, count: int) -> int:
         """Return `count`, or less if a flush could not copy a page for that many rows in every shard.
 
-        A follower applies an entry as a whole, so the node with the least room decides (invariant 31).
+        A follower applies an entry as a whole, so the node with the least disk space decides (invariant 31).
         """
         flush_bytes = self.measured.flush_size_bytes_max()
         for peer in self.peers.reports.values():
@@ -299,14 +303,14 @@ class Space:
     @property
     def is_ample(self) -> bool:
         """True if neither this node nor a peer is near its limit."""
-        return not (self.is_restricted or self.reported_bytes or self.peers.room_bytes)
+        return not (self.is_restricted or self.reported_bytes or self.peers.free_store_bytes)
 
     def archive_bytes_max(self, replica: Replica) -> int:
         """Return the space for archived tombstones that the shard's smallest replica has."""
         reports = [self.peers.reports[name] for name in replica.raft.voters if name in self.peers.reports]
         return min(report.archive_bytes_max or UNLIMITED for report in [self.report, *reports])
 
-    # ---- entries from other leaders (`shard.space_budget.Room`) --------------------------------------------
+    # ---- entries from other leaders (`shard.space_budget.SpaceBudget`) -------------------------------------
 
     def entries_to_take(self, shard: Shard, entries: list[LogEntry], committed: int, term: Term) -> int:
         """Return how many new entries of the leader of `term` fit. The first `committed` are committed."""
@@ -317,7 +321,7 @@ class Space:
             entries = entries[: self.log.entries_to_take(replica, entries, committed, term)]
         for count, entry in enumerate(entries):
             size_bytes = len(entry.data)
-            if size_bytes * copies(replica) > self._floor_room_bytes and adds_data(entry.data):
+            if size_bytes * copies(replica) > self._floor_headroom_bytes and adds_data(entry.data):
                 # The floor can drop at any time. A write that was in flight would then block all deletes.
                 if count < committed or size_bytes > self._in_flight_bytes:
                     self._on_overrun(replica)
@@ -331,7 +335,7 @@ class Space:
         """Record that a replica has appended an entry with `size_bytes` of data."""
         self.log.on_appended(size_bytes)
         size_bytes *= copies(replica)
-        self._floor_room_bytes -= size_bytes
+        self._floor_headroom_bytes -= size_bytes
         if self.reported_bytes:
             self.reported_bytes = max(1, self.reported_bytes - size_bytes)
             self.report.room_bytes = self.reported_bytes
@@ -349,7 +353,7 @@ class Space:
         self._on_too_large()
         replica.raft.on_disk_full(True)
 
-    # ---- pending eventual writes (`shard.space_budget.Room`) -----------------------------------------------
+    # ---- pending eventual writes (`shard.space_budget.SpaceBudget`) ----------------------------------------
 
     def bytes_to_hold(self, shard: Shard) -> int:
         """Return how many bytes of its peers' eventual writes the shard's replica may store now.
@@ -359,31 +363,36 @@ class Space:
         find no key to delete. For the same reason, such a leader may exceed the memory for pending writes.
         """
         replica = self._replicas[shard]
-        room_bytes = self.headroom_bytes
+        growth_bytes_max = self.headroom_bytes
         if not replica.is_leader or replica.pending_writes.has_unproposed:
-            room_bytes = min(room_bytes, self._pending_room_bytes)
+            growth_bytes_max = min(growth_bytes_max, self._free_pending_memory_bytes)
         elif self.is_restricted:
-            room_bytes = max(
-                room_bytes,
-                min(room_bytes + self.measured.capacity.reserve_bytes // 8, self.bytes_to_sequence(shard)),
+            growth_bytes_max = max(
+                growth_bytes_max,
+                min(
+                    growth_bytes_max + self.measured.capacity.reserve_bytes // 8,
+                    self.bytes_to_sequence(shard),
+                ),
             )
         return (
-            min(room_bytes, self._burst_room_bytes, self.log.eventual_room_bytes()) if self._can_grow else 0
+            min(growth_bytes_max, self._flush_slack_left_bytes, self.log.free_eventual_log_bytes())
+            if self._can_grow
+            else 0
         )
 
     def on_recorded(self, size_bytes: int) -> None:
         """Count an eventual write that the node has stored, and its WAL record."""
         self.log.eventual_bytes += size_bytes + ENTRY_OVERHEAD_BYTES
-        self._pending_room_bytes -= size_bytes + PENDING_WRITE_BYTES
+        self._free_pending_memory_bytes -= size_bytes + PENDING_WRITE_BYTES
 
     def bytes_to_sequence(self, shard: Shard) -> int:
-        """Return how many bytes of the leader's pending writes a majority of the shard has room for."""
+        """Return how many bytes of the leader's pending writes a majority of the shard has disk space for."""
         replica = self._replicas[shard]
         return self.peers.growth_bytes_max(replica) // copies(replica) if self._can_grow else 0
 
     def bytes_to_propose(self) -> int:
-        """Return the size of the entries that the log has room for."""
-        return self.log.proposal_room_bytes()
+        """Return the size of the entries that fit into the log budget."""
+        return self.log.free_proposal_log_bytes()
 
     def on_sequenced(self, shard: Shard, size_bytes: int) -> None:
         """Record that the shard's leader has put `size_bytes` of eventual writes into the log."""
@@ -392,10 +401,10 @@ class Space:
     # ---- admission -----------------------------------------------------------------------------------------
 
     def admit(self, replica: Replica, growth: Growth, size_bytes: int) -> None:
-        """Check that there is room for a write of `size_bytes`.
+        """Check that there is disk space for a write of `size_bytes`.
 
         Raises:
-            NoSpace: This node, or a majority of the shard, has no room for it.
+            NoSpace: This node, or a majority of the shard, has no disk space for it.
             Unavailable: This node is full, but another replica can take the write or the leadership.
             Overloaded: The write must wait for a flush.
         """
@@ -405,7 +414,7 @@ class Space:
         admission = admission_of(
             growth,
             is_full=self.is_full,
-            majority_has_room=self.majority_has_room(replica),
+            majority_has_disk_space=self.majority_has_disk_space(replica),
             residue_bytes=measured.used_bytes - self._used_when_settled,
             reserve_bytes=measured.capacity.reserve_bytes,
             is_flush_behind=self.is_flush_behind(),
@@ -424,7 +433,7 @@ class Space:
                 self.explain(), used_bytes=measured.used_bytes, limit_bytes=measured.capacity.limit_bytes
             )
         if admission is Admission.MAJORITY_FULL:
-            full = ", ".join(name for name in sorted(replica.raft.voters) if not self.has_room(name))
+            full = ", ".join(name for name in sorted(replica.raft.voters) if not self.has_disk_space(name))
             return NoSpace(
                 f"shard {replica.shard}: no majority of its replicas has room (full: {full}). {STILL_WORKS}. "
                 "Free or add space on those nodes; kvctl health shows what limits them",
@@ -438,14 +447,14 @@ class Space:
         return self._flush_error()
 
     def admit_entry(self, replica: Replica, growth_bytes: int) -> None:
-        """Check that the log and a majority have room for an entry that adds `growth_bytes` to the store.
+        """Check that the log and a majority have space for an entry that adds `growth_bytes` to the store.
 
         Raises:
             NoSpace: The entry is too large for a majority of the shard.
             Overloaded: The write must wait for the entries in flight.
         """
         shard = replica.shard
-        if self.log.proposal_room_bytes() <= 0:
+        if self.log.free_proposal_log_bytes() <= 0:
             raise Overloaded(
                 f"node {self._me}: {self.layout.proposed_bytes} bytes of writes are waiting, which is the "
                 "maximum; try again, or raise storage.log_size_bytes",
@@ -460,15 +469,15 @@ class Space:
                 shard=shard,
             )
         raise Overloaded(
-            f"shard {shard}: some nodes are nearly full ({', '.join(sorted(self.peers.room_bytes))}), "
+            f"shard {shard}: some nodes are nearly full ({', '.join(sorted(self.peers.free_store_bytes))}), "
             "so it accepts more writes only when its followers have caught up; try again",
             shard=shard,
             kind=ErrorKind.FLUSH,
         )
 
     def admit_eventual(self) -> None:
-        """Raise `Overloaded` if the WAL has no room for an eventual write until a flush has ended."""
-        if self.log.eventual_room_bytes() <= 0:
+        """Raise `Overloaded` if the WAL has no space for an eventual write until a flush has ended."""
+        if self.log.free_eventual_log_bytes() <= 0:
             raise self._flush_error()
 
     def _is_reachable(self, name: NodeName) -> bool:
@@ -484,8 +493,8 @@ class Space:
         """Record that the node has accepted writes that add `size_bytes`."""
         self.headroom_bytes -= size_bytes
         # A burst must not wait for the next tick, because deletes cannot shrink a flush of pending writes.
-        self._burst_room_bytes -= size_bytes
-        if self._burst_room_bytes < 0:
+        self._flush_slack_left_bytes -= size_bytes
+        if self._flush_slack_left_bytes < 0:
             self.is_restricted = True
 
     def admit_long_tombstone(self, replica: Replica, key_size_bytes: int) -> None:
@@ -504,8 +513,8 @@ class Space:
 
     def needs_gc_for(self, size_bytes: int) -> bool:
         """Return True, and hasten garbage collection, if a shard's tombstones take too much space."""
-        room_bytes = max(0, self.headroom_bytes) + self.measured.capacity.reserve_bytes // 4
-        if size_bytes * len(self._replicas) <= room_bytes:
+        size_bytes_max = max(0, self.headroom_bytes) + self.measured.capacity.reserve_bytes // 4
+        if size_bytes * len(self._replicas) <= size_bytes_max:
             return False
         self._wants_gc_until = self._driver.time() + SETTLE_TIME
         return True
@@ -537,8 +546,8 @@ class Space:
                 f"which leaves no room for the rest of a snapshot of shard {shard}"
             )
 
-    def snapshot_room_bytes(self, sender: NodeName) -> int:
-        """Return a size that rises if this node gets more room, or if the sender's data shrinks."""
+    def snapshot_space_bytes(self, sender: NodeName) -> int:
+        """Return a size that rises if this node gets more disk space, or if the sender's data shrinks."""
         sender_bytes = self.peers.reports[sender].used_bytes if sender in self.peers.reports else 0
         return self.measured.capacity.size_bytes - self.measured.used_bytes - sender_bytes
 
@@ -578,7 +587,7 @@ class Space:
         )
 
     def is_log_half_full(self) -> bool:
-        """Return True if the records that wait for a flush have taken half of their room."""
+        """Return True if the records that wait for a flush have taken half of their log budget."""
         return (
             2 * self.log.applied_bytes() >= self.layout.applied_bytes
             or 2 * self.log.eventual_bytes >= self.layout.eventual_bytes
@@ -587,7 +596,8 @@ class Space:
     def is_flush_behind(self) -> bool:
         """Return True if more writes could make the next flush too large for the space that is left."""
         return (
-            not self.has_flush_failed and min(self._burst_room_bytes, self.measured.flush_slack_bytes()) < 0
+            not self.has_flush_failed
+            and min(self._flush_slack_left_bytes, self.measured.flush_slack_bytes()) < 0
         )
 
     def _wants_ballast(self) -> bool:

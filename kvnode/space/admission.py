@@ -1,4 +1,4 @@
-"""Decides whether a node has room for a write (invariant 31). Nothing here does I/O or reads a clock."""
+"""Decides whether a write fits on a node's disk (invariant 31). Nothing here does I/O or reads a clock."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def admission_of(
     growth: Growth,
     *,
     is_full: bool,
-    majority_has_room: bool,
+    majority_has_disk_space: bool,
     residue_bytes: int,
     reserve_bytes: int,
     is_flush_behind: bool,
@@ -42,8 +42,8 @@ def admission_of(
         return Admission.ACCEPT
     if growth is Growth.ADDS:
         if is_full:
-            return Admission.TRY_ELSEWHERE if majority_has_room else Admission.NODE_FULL
-        if not majority_has_room:
+            return Admission.TRY_ELSEWHERE if majority_has_disk_space else Admission.NODE_FULL
+        if not majority_has_disk_space:
             return Admission.MAJORITY_FULL
     elif growth is Growth.RESIDUE and is_full:
         if residue_bytes > max(reserve_bytes // 2, FLUSH_SIZE_BYTES_MIN):

@@ -1,7 +1,7 @@
 """Derives the size of the WAL and the store's reserve from one bound, the size of the log (ADR 22).
 
 directory = ballast + WAL + store
-store     = data up to the limit + growth in flight up to the floor + the room of a flush
+store     = data up to the limit + growth in flight up to the floor + the space for a flush
 """
 
 from __future__ import annotations

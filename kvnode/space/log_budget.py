@@ -71,11 +71,11 @@ class LogBudget:
             if not (replica.is_damaged or replica.installing)
         )
 
-    def eventual_room_bytes(self) -> int:
+    def free_eventual_log_bytes(self) -> int:
         """Return the size of the eventual writes that the node may record before the next flush ends."""
         return self._layout.eventual_bytes - self.eventual_bytes
 
-    def proposal_room_bytes(self) -> int:
+    def free_proposal_log_bytes(self) -> int:
         """Return the size of the entries that this node's leaders may propose now."""
         limit_bytes = self._layout.proposed_bytes
         if 2 * self._unapplied_bytes_max < limit_bytes:
@@ -95,20 +95,20 @@ class LogBudget:
 
     def entries_to_take(self, replica: Replica, entries: list[LogEntry], committed: int, term: int) -> int:
         """Return how many new entries of the leader of `term` fit. The first `committed` are committed."""
-        committed_room_bytes = self._layout.committed_bytes
-        uncommitted_room_bytes = self._layout.uncommitted_bytes
+        free_committed_bytes = self._layout.committed_bytes
+        free_uncommitted_bytes = self._layout.uncommitted_bytes
         for each in self._replicas.values():
             uncommitted_bytes = _bytes_after(each, max(each.applied, each.raft.commit))
-            uncommitted_room_bytes -= uncommitted_bytes
+            free_uncommitted_bytes -= uncommitted_bytes
             if replica.is_damaged or not each.is_damaged:  # A repair must not hold up the intact shards.
-                committed_room_bytes -= unapplied_bytes(each) - uncommitted_bytes
+                free_committed_bytes -= unapplied_bytes(each) - uncommitted_bytes
         can_commit = committed < 0 and replica.raft.log.last_term == term
         for count, entry in enumerate(entries):
-            if committed_room_bytes <= 0 or (can_commit and uncommitted_room_bytes <= 0):
+            if free_committed_bytes <= 0 or (can_commit and free_uncommitted_bytes <= 0):
                 return count
             if count < committed:
-                committed_room_bytes -= len(entry.data) + ENTRY_OVERHEAD_BYTES
+                free_committed_bytes -= len(entry.data) + ENTRY_OVERHEAD_BYTES
             else:
-                uncommitted_room_bytes -= len(entry.data) + ENTRY_OVERHEAD_BYTES
+                free_uncommitted_bytes -= len(entry.data) + ENTRY_OVERHEAD_BYTES
                 can_commit = entry.term == term
         return len(entries)

@@ -94,9 +94,11 @@ class SpaceMeasurements:
 
     def flush_size_bytes_max(self) -> int:
         """Return the size at which a flush should start, given the space that is left."""
-        room_bytes = max(self.capacity.size_bytes - self.usage.used_bytes, self.capacity.reserve_bytes // 2)
-        # A flush may grow to 7/16 of the room. Two must fit, because LMDB reuses pages two commits later.
-        return max(room_bytes // 8, FLUSH_SIZE_BYTES_MIN)
+        free_store_bytes = max(
+            self.capacity.size_bytes - self.usage.used_bytes, self.capacity.reserve_bytes // 2
+        )
+        # A flush may grow to 7/16 of that space. Two must fit, because LMDB reuses pages two commits later.
+        return max(free_store_bytes // 8, FLUSH_SIZE_BYTES_MIN)
 
     def flush_slack_bytes(self) -> int:
         """Return the bytes by which the next flush may still grow. It is negative if writes must wait."""
@@ -104,5 +106,5 @@ class SpaceMeasurements:
 
     @property
     def step_bytes_max(self) -> int:
-        """The size of the rows that one transaction has room to stage or sweep."""
+        """The size of the rows that one transaction has disk space to stage or sweep."""
         return max(self.flush_size_bytes_max() // 4, FLUSH_SIZE_BYTES_MIN)

@@ -136,7 +136,7 @@ class Disk(Protocol):
     def rename(self, name: str, new_name: str) -> None:
         """Rename a file atomically, replacing `new_name`. This is durable after `sync_directory`.
 
-        Raises `OutOfSpace` without changing anything. A full XFS may have no room for the new name.
+        Raises `OutOfSpace` without changing anything. A full XFS may have no space for the new name.
         """
 
     def remove(self, name: str) -> None:

@@ -3,7 +3,7 @@
 The *active side* of a shard holds its rows. The *inactive side* is empty, or holds a snapshot that is
 arriving or rows that await deletion. The root of one side is the shard number, and that of the other has
 `SIDE_FLAG` set. A record names the shards whose active side has the flag (docs/protocols/storage.md).
-A shard's local rows have a third root, because a full node has no room to copy them from side to side.
+A shard's local rows have a third root, because a full node has no disk space to copy them from side to side.
 
 Invariants:
 - The record is stored on two pages, so that a corrupt sector never makes the store read, or delete, the wrong

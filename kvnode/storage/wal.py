@@ -13,7 +13,7 @@ Invariants:
 - An unreadable frame is truncated only if `frame.find_corruption` identifies it as a torn write. Otherwise
   recovery raises `Corrupt`, and never truncates silently (Alagappan et al., "Protocol-Aware Recovery", FAST
   2018, section 3.3).
-- The segments and the spare files together have a fixed size. The spares always have room for a *checkpoint*,
+- The segments and the spare files together have a fixed size. The spares can always hold a *checkpoint*,
   which is a segment that begins with a copy of all live records and replaces the earlier segments. A write
   therefore never waits for a flush or for space, provided that `size_bytes_for` has been given a bound on the
   live records. Beyond that bound, the WAL takes further space from the disk until the next truncation.
@@ -292,13 +292,13 @@ class Wal:
         """Raise `OutOfSpace` if the disk refuses even the WAL's own space, as an injected fault does."""
         self._disk.preallocate(self._active.name, self._active.size_bytes, True)
 
-    def _file_size(self, records_bytes: int, room_bytes: int = 0) -> int:
-        """Return the size of a segment that begins with these records and has `room_bytes` left."""
+    def _file_size(self, records_bytes: int, free_bytes: int = 0) -> int:
+        """Return the size of a segment that begins with these records and has `free_bytes` left."""
         size_bytes = frame.frame_size(frame.SEGMENT_HEADER.size + records_bytes, self._block_size_bytes)
-        return -(-(size_bytes + room_bytes) // self._segment_size_bytes) * self._segment_size_bytes
+        return -(-(size_bytes + free_bytes) // self._segment_size_bytes) * self._segment_size_bytes
 
     def _would_block_checkpoints(self, payload_bytes: int) -> bool:
-        """Return True if the spares would have no room for a checkpoint after a batch of this size."""
+        """Return True if the spares would have no space for a checkpoint after a batch of this size."""
         if self._unwritten:
             payload_bytes += len(records.encode_all(self._unwritten))
         size_bytes = frame.frame_size(payload_bytes, self._block_size_bytes)
@@ -323,10 +323,10 @@ class Wal:
             self.checkpoints += 1
         self._free_segments()
 
-    def _roll(self, room_bytes: int) -> None:
-        """Begin a segment with room for a frame of `room_bytes`."""
+    def _roll(self, free_bytes: int) -> None:
+        """Begin a segment that has `free_bytes` left for a frame."""
         carried_over = self._live.carried_over()
-        size_bytes = self._file_size(len(records.encode_all(carried_over)), room_bytes)
+        size_bytes = self._file_size(len(records.encode_all(carried_over)), free_bytes)
         self._begin_segment(self._spares.take(size_bytes), size_bytes, carried_over, frame.SEGMENT)
 
     def _begin_segment(self, name: str, size_bytes: int, first: list[Record], kind: int) -> None:

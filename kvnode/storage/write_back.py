@@ -48,7 +48,7 @@ def undo_interrupted_commit(directory: str, *, may_be_in_use: bool) -> None:
     Nothing is opened for writing otherwise. With `may_be_in_use`, a running commit is not waited for.
 
     Raises:
-        OutOfSpace: A copy-on-write file system has no room for the meta pages.
+        OutOfSpace: A copy-on-write file system has no space for the meta pages.
         OSError: A write or a sync failed.
     """
     with suppress(FileNotFoundError, BlockingIOError), open(os.path.join(directory, UNDO_NAME), "rb") as undo:
@@ -120,7 +120,7 @@ class WriteBack:
         If the block raises, the commit must have had no effect.
 
         Raises:
-            OutOfSpace: A copy-on-write file system has no room for the copy. The block has not run.
+            OutOfSpace: A copy-on-write file system has no space for the copy. The block has not run.
             OSError: A write or a sync failed.
         """
         with open(self._undo_path, "rb") as undo:

@@ -22,7 +22,7 @@ from kvnode.routing.operation import Callback, Operation, Services
 from kvnode.routing.planner import Read
 from kvnode.routing.reads import ShardRead
 from kvnode.runtime.request_context import RequestContext
-from kvnode.runtime.response_memory import no_room
+from kvnode.runtime.response_memory import no_response_memory
 from kvnode.shard.evaluate import ReadSet, locks_of
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import RowSet
@@ -90,7 +90,7 @@ class CollectReads(Operation[TxnResponse | None]):
             self.context.long_wait.hold(size_bytes)
             self._found_bytes += size_bytes
             if not self.context.long_wait.grow_response(self._found_bytes):
-                raise no_room()  # `KvService` repeats the transaction when there is room.
+                raise no_response_memory()  # `KvService` repeats the transaction when memory is free.
             return
         before = self._before
         if before and all(found[other].fingerprint == before[other] for other in found):

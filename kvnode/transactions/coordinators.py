@@ -289,11 +289,13 @@ class Coordinate(Operation[TxnResponse]):
     def _claim_anchor(self, replica: Replica, txn: Txn, _: object) -> None:
         locks = self.services.locks
         wanted = replica.machine.locks_for(self._parts.parts[self._parts.anchor])
-        has_room = self.services.scheduler.has_room_for_locks  # The check of the locks may use it up.
+        # The check of the locks may use up the budget.
+        has_lock_check_budget = self.services.scheduler.has_lock_check_budget
         if locks.claims.try_claim(replica, wanted, txn):
             self._prepare(replica, txn, None)
             return
-        if not has_room:  # The transaction keeps its place, and the estimate of its wait needs room too.
+        if not has_lock_check_budget:
+            # The transaction keeps its place, and the estimate of its wait needs that budget too.
             self.defer("Coordinate", partial(self._claim_anchor, replica, txn))
             return
         until = self.deadline - SPARE_HOLD_TIMES * locks.mean_hold_time
@@ -307,7 +309,7 @@ class Coordinate(Operation[TxnResponse]):
             raise Unavailable("the node is stopping; use another node")
         self.check_not_paused()
         part = self._parts.parts[self._parts.anchor]
-        may_skip_votes = not request.otherwise and self.services.scheduler.has_room
+        may_skip_votes = not request.otherwise and self.services.scheduler.has_work_budget
         if may_skip_votes and (key := self._key_being_replaced(replica, part)) is not None:
             # Waiting for that entry is cheaper than votes that find a failed comparison.
             until_applied = partial(

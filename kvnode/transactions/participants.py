@@ -184,7 +184,7 @@ class _Step(_ShardRequest):
         self._leader: Replica | None = None
         self._steps: Steps[StepResponse] | None = None
         self._is_releasing = False
-        self._room: tuple[PrepareQueue, Demand] | None = None
+        self._prepare_capacity: tuple[PrepareQueue, Demand] | None = None
 
     def advance(self) -> None:
         """Check the request and begin its steps."""
@@ -214,7 +214,7 @@ class _Step(_ShardRequest):
 
     def _begin(self, _: object) -> None:
         request = self._request
-        if isinstance(request, TransactionStatusRequest) and not self.services.scheduler.has_room:
+        if isinstance(request, TransactionStatusRequest) and not self.services.scheduler.has_work_budget:
             self.defer("TransactionStatus", self._begin)  # The response repeats the reads of the vote.
             return
         replica = self.leader_replica(request.anchor if isinstance(request, DecideRequest) else request.shard)
@@ -246,7 +246,7 @@ class _Step(_ShardRequest):
         self.on_result(replica, None)
 
     def _propose(self, replica: Replica, command: Command, _: object) -> None:
-        if command.prepare is not None and not self.services.scheduler.has_room:
+        if command.prepare is not None and not self.services.scheduler.has_work_budget:
             self.defer("Prepare", partial(self._propose, replica, command))
             return
         if command.prepare is not None:
@@ -262,34 +262,35 @@ class _Step(_ShardRequest):
             self.services.locks.claims.queue_of(replica).on_release_proposed(self._txn, resolve)
 
     def _claim(self, replica: Replica, wanted: Locks) -> None:
-        self._release_room()  # A prepare starts again after a conflict, or to confirm a keyspace's refusal.
+        # A prepare starts again after a conflict, or to confirm a keyspace's refusal.
+        self._release_prepare_capacity()
         locks = self.services.locks
         txn = self._txn
         claims = locks.claims
         # In the anchor, the coordinator has waited for the claim. If a younger waiter got it now, each of the
         # two transactions would lock one shard, and the older one would have to wound the other.
         if claims.has_claim(replica, txn) or claims.try_claim(replica, wanted, txn):
-            self._take_room(replica, wanted, None)
+            self._take_prepare_capacity(replica, wanted, None)
         else:
             until_free = partial(locks.until_free, replica, wanted, self.context, txn, txn)
-            self.wait(until_free, partial(self._take_room, replica, wanted))
+            self.wait(until_free, partial(self._take_prepare_capacity, replica, wanted))
 
-    def _take_room(self, replica: Replica, wanted: Locks, _: object) -> None:
+    def _take_prepare_capacity(self, replica: Replica, wanted: Locks, _: object) -> None:
         locks = self.services.locks
         shard_queue = locks.claims.queue_of(replica)
         demand = Demand(self._txn, len(self._request.encode()), len(wanted.ranges))
-        self._room = (shard_queue.prepares, demand)
+        self._prepare_capacity = (shard_queue.prepares, demand)
         if shard_queue.prepares.try_grant(demand):
             self.on_result(replica, None)
         else:
             until_granted = partial(locks.until_granted, shard_queue, demand, self.context)
             self.wait(until_granted, partial(self.on_result, replica))
 
-    def _release_room(self) -> None:
-        room = self._room
-        self._room = None
-        if room is not None:
-            room[0].release(room[1])
+    def _release_prepare_capacity(self) -> None:
+        capacity = self._prepare_capacity
+        self._prepare_capacity = None
+        if capacity is not None:
+            capacity[0].release(capacity[1])
 
     def _respond(self, replica: Replica, response: StepResponse) -> None:
         vote = response.vote if isinstance(response, TransactionStatusResponse) else response
@@ -298,8 +299,8 @@ class _Step(_ShardRequest):
         self.finish(response)
 
     def on_end(self, error: BaseException | None) -> None:
-        """Release the transaction's claim, its room and its reservations in this shard."""
-        self._release_room()
+        """Release the transaction's claim, its prepare capacity and its reservations in this shard."""
+        self._release_prepare_capacity()
         request = self._request
         if self._leader is not None:
             if self._is_releasing:

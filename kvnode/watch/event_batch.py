@@ -72,7 +72,7 @@ class Reader(Protocol):
 
 
 def is_full(count: int, size_bytes: int) -> bool:
-    """Return True if a batch of `count` events has no room for one that would bring it to `size_bytes`."""
+    """Return True if a batch of `count` events is too full for one that would bring it to `size_bytes`."""
     return count >= limits.WATCH_PAGE_EVENTS_MAX or (
         count > 0 and size_bytes > limits.WATCH_PAGE_SIZE_BYTES_MAX
     )

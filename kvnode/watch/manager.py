@@ -285,8 +285,8 @@ class WatchManager(Subsystem):
         self._ready[stream] = None
         self._schedule()
 
-    def on_room(self, stream: StreamOutput[Any]) -> None:
-        """Schedule a stream that has been granted room for its responses, ahead of all other streams.
+    def on_response_memory(self, stream: StreamOutput[Any]) -> None:
+        """Schedule a stream that has been granted memory for its responses, ahead of all other streams.
 
         The grants fill the pool until their streams are served, so any stream before them would have to wait.
         """

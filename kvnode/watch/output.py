@@ -24,7 +24,7 @@ T = TypeVar("T")
 class StreamOutput(Generic[T]):
     """The sending side of a stream whose watches have the type `T`. The `WatchManager` serves it.
 
-    Nothing is produced until the client has taken the previous responses and the node has room for more.
+    Nothing is produced until the client has taken the previous responses and the node has memory for more.
     This is not a base class, because etcd's stream is interpreted and cannot inherit from a compiled class.
     """
 
@@ -41,7 +41,9 @@ class StreamOutput(Generic[T]):
         self._manager = manager
         self._produce = produce
         self._end_watches = end_watches
-        self.claim = StreamClaim(manager.responses, user, connection, sender, partial(manager.on_room, self))
+        self.claim = StreamClaim(
+            manager.responses, user, connection, sender, partial(manager.on_response_memory, self)
+        )
         self.due: OrderedDict[T, None] = OrderedDict()
         """The watches that have something to send, in the order in which they are served."""
         self.queued: list[bytes] = []

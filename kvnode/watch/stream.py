@@ -149,7 +149,7 @@ class Stream:
         return len(self.output.queued)
 
     def admit_request(self) -> None:
-        """Raise `Overloaded` if the node has no room for a further error on this stream."""
+        """Raise `Overloaded` if the node has no memory for a further error on this stream."""
         self.output.claim.admit_request(len(self.output.queued))
 
     def half_close(self) -> None:

@@ -42,7 +42,7 @@ def gap_for(order: WriteOrder, write: Write, seen: Index) -> WriteGap | None:
 
 
 def open_gaps(order: WriteOrder, missing: Vector, following: WriteGap) -> None:
-    """Leave room for the missing writes directly before the gap `following`."""
+    """Reserve places for the missing writes directly before the gap `following`."""
     for position in missing:
         gap = WriteGap.decode(following.encode())
         gap.awaited = position

@@ -177,13 +177,13 @@ class PendingWrites:
         batch: replication_pb2.EventualBatch,
         sequenced: int,
         now: Seconds,
-        room_bytes: int = UNLIMITED,
+        growth_bytes_max: int = UNLIMITED,
         may_exceed: bool = False,
     ) -> list[Write]:
         """Store the new writes of a peer's batch and return them for persisting. Stop at a gap or when full.
 
         `sequenced` is this replica's watermark for the origin, and sequenced writes are not stored again. The
-        writes must fit into `room_bytes`, except for the last one if `may_exceed` is set.
+        writes must fit into `growth_bytes_max`, except for the last one if `may_exceed` is set.
         """
         queue = self._queue(Origin(batch.node, batch.incarnation))
         self._prove(queue, sequenced)
@@ -198,9 +198,9 @@ class PendingWrites:
             if not write.continues(queue.held) or self.is_full:
                 break
             growth_bytes = write.growth_bytes
-            if growth_bytes and room_bytes < (1 if may_exceed else growth_bytes):
+            if growth_bytes and growth_bytes_max < (1 if may_exceed else growth_bytes):
                 break
-            room_bytes -= growth_bytes
+            growth_bytes_max -= growth_bytes
             self._hold(queue, write, now)
             new.append(write)
         return new
@@ -628,15 +628,15 @@ class PendingWrites:
         sequenced: Watermarks,
         writes_max: int,
         size_bytes_max: int,
-        room_bytes: int = UNLIMITED,
+        growth_bytes_max: int = UNLIMITED,
         work_of: Callable[[Write], int] | None = None,
         now: Seconds = 0.0,
     ) -> list[Write]:
         """Choose the writes for the next log entry, each origin's in order and without gaps.
 
         An entry writes a key at most once, so that a revision identifies one value of a key (invariant 30).
-        Each origin stops at its first write that does not fit into the rest of `room_bytes`. Deletes need no
-        space. A small write that replaces a large value is much work, which `work_of` tells.
+        Each origin stops at its first write that does not fit into the rest of `growth_bytes_max`. Deletes
+        need no space. A small write that replaces a large value is much work, which `work_of` tells.
         """
         work = 0
         chosen: list[Write] = []
@@ -653,9 +653,9 @@ class PendingWrites:
                 if not write.continues(queue.proposed) or write.key in keys:
                     break
                 growth_bytes = write.growth_bytes
-                if growth_bytes > room_bytes:
+                if growth_bytes > growth_bytes_max:
                     break
-                room_bytes -= growth_bytes
+                growth_bytes_max -= growth_bytes
                 size += write.size_bytes
                 if chosen and (
                     len(chosen) >= writes_max or size > size_bytes_max or work > rules.STEP_WORK_MAX

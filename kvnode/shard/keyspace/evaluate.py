@@ -334,7 +334,8 @@ class Evaluation:
                     size_bytes += rules.KEYSPACE_ITEM_OVERHEAD_BYTES + len(key) + len(old.value or b"")
                 count = self._deletes + len(items)
                 if count > rules.DELETES_WITHOUT_SPACE and not self._rows.space.fits(space_bytes):
-                    if delete.prev_kv:  # The steps would have no room for the history that supplies them.
+                    # The steps would have no disk space for the history that supplies them.
+                    if delete.prev_kv:
                         raise KeyspaceError(
                             f"the store is too full to return more than {count - 1} deleted keys; nothing "
                             "was written. Leave out prev_kv, or split the range",

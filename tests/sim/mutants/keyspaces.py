@@ -257,7 +257,7 @@ MUTANTS = (
         "full-disk-keeps-history",
         "A full shard keeps its history, so deleting keys frees no space.",
         "kvnode.runtime.shard_gc",
-        "not self._space.majority_has_room(replica)",
+        "not self._space.majority_has_disk_space(replica)",
         "False",
         "keyspace-space",
     ),

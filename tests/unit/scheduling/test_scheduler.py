@@ -22,12 +22,12 @@ async def test_expensive_requests_run_one_per_iteration_and_flows_take_turns() -
     served: list[str] = []
 
     def serve(name: str, work: int) -> None:
-        assert queue.has_room
+        assert queue.has_work_budget
         served.append(name)
         meter.total += work
 
     meter.total += limits.REQUESTS_WORK_MAX
-    assert not queue.has_room
+    assert not queue.has_work_budget
     for _ in range(3):
         queue.defer("hostile", "range", partial(serve, "range", limits.REQUESTS_WORK_MAX))
     queue.defer("hostile", "get", partial(serve, "get", 1))

@@ -125,17 +125,17 @@ async def test_shared_gets_stop_when_the_scheduler_has_no_room(nodes: InMemoryCl
     keys = await written_keys(nodes, 0, 4)
     node = nodes.leader(0)
     get = Responses.get
-    had_room: list[bool] = []
+    had_work_budget: list[bool] = []
 
     def expensive_get(*arguments: Any) -> Any:
-        had_room.append(node.kv.services.scheduler.has_room)
+        had_work_budget.append(node.kv.services.scheduler.has_work_budget)
         node.kv.services.scheduler.charge(limits.REQUESTS_WORK_MAX)
         return get(*arguments)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Responses, "get", expensive_get)
         assert await read(node, gets(keys)) == keys
-    assert had_room == 4 * [True]
+    assert had_work_budget == 4 * [True]
 
 
 @on_in_memory_cluster

@@ -153,7 +153,7 @@ async def iterations_with_work(cluster: SimulatedCluster, calls: Awaitable[Any])
 
     def resume_and_count() -> None:
         resume_next()
-        full.append(not queue.has_room)
+        full.append(not queue.has_work_budget)
 
     queue._on_iteration = resume_and_count  # type: ignore[method-assign]
     await calls

@@ -85,7 +85,7 @@ async def test_pending_writes_of_peers_count_and_drain(cluster: SimulatedCluster
         while any(replica.pending_writes.size for replica in replicas):
             for replica in replicas:
                 if not replica.is_leader:
-                    assert replica.pending_writes.size_bytes < 2 * memory.pending_room_bytes(0, 0)
+                    assert replica.pending_writes.size_bytes < 2 * memory.free_pending_memory_bytes(0, 0)
             await asyncio.sleep(0.001)
     assert await kv.count(prefix="n") == accepted
 

@@ -72,7 +72,7 @@ async def empty(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str], **o
         await kv.delete(key, **options)
     await eventually(lambda: kv.put("again", VALUE))
     await cluster.until(
-        lambda: all(cluster.node(sim.name).storage.space.has_room(sim.name) for sim in cluster.live())
+        lambda: all(cluster.node(sim.name).storage.space.has_disk_space(sim.name) for sim in cluster.live())
     )
 
 
@@ -256,18 +256,18 @@ async def test_snapshot_waiting_for_wal_space_does_not_block_flushes(
         await kv.put("key", "new")
     await cluster.node("n1").storage.flusher.flush()
     follower = cluster.node("n3")
-    has_room = asyncio.Event()
+    has_disk_space = asyncio.Event()
     write_mark = follower.storage.driver.write_snapshot_mark
 
     async def write_mark_late(shard: int, index: int, term: int) -> None:
-        await has_room.wait()
+        await has_disk_space.wait()
         await write_mark(shard, index, term)
 
     follower.storage.driver.write_snapshot_mark = write_mark_late  # type: ignore[assignment]
     cluster.network.heal()
     await cluster.until(lambda: follower.storage.flusher.replaced)
     await asyncio.wait_for(follower.storage.flusher.flush(), 5)
-    has_room.set()
+    has_disk_space.set()
     await cluster.until(lambda: follower.peers.snapshots.installed)
     version = follower.replicas[0].machine.rows.version(b"key")
     assert version is not None
