@@ -28,7 +28,6 @@ nav:
       - Recipes: recipes.md
       - Testing your application: testing.md
       - Command line: cli.md
-      - From etcdctl: from_etcdctl.md
       - etcd's API: etcd.md
       - Frameworks:
           - Django: frameworks/django.md

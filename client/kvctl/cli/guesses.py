@@ -1,6 +1,6 @@
 """Names the right command line for one that follows the habits of etcdctl, consul or redis-cli.
 
-These are hints and not aliases, so that each operation keeps one name. docs/from_etcdctl.md has a table.
+These are hints and not aliases, so that each operation keeps one name. docs/translation.md has a table.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Tests that a call from the habits of redis-py, etcd's clients or dicts is right, or names the right call."""
+"""Tests that a call in the style of redis-py, etcd or a dict is right, or names the right call."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ from tests.support.kvctl_runner import PROGRAM, Run, Screen
 from tests.support.source_files import ROOT
 
 TABLE = re.findall(
-    r"^\| `etcdctl (.*?)` \| `(.*?)` \|", (ROOT / "docs/from_etcdctl.md").read_text(), re.MULTILINE
+    r"^\| `etcdctl (.*?)` \| `(.*?)` \|", (ROOT / "docs/translation.md").read_text(), re.MULTILINE
 )
 GUESSES = {
     "get a --prefix": "kvctl range PREFIX`",

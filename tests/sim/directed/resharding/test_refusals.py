@@ -28,6 +28,7 @@ from tests.sim.directed.resharding.splitting import (
     values,
 )
 from tests.sim.directed.space.test_full_store import MIB, SMALL, VALUE, limit
+from tests.sim.network import LinkQuality
 from tests.sim.directed.steps import outcome
 from tests.sim.workloads.revocation import Admin
 
@@ -64,6 +65,7 @@ async def test_split_is_not_refused_for_a_member_that_is_just_reconnecting(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """A call fails at once during the reconnect backoff, which can outlast the start of the member."""
+    cluster.network.set_quality(LinkQuality(reset_probability=1.0))
     cluster.nodes["n3"].kill()
     cluster.loop.call_later(0.3, cluster.nodes["n3"].start)
     await split(cluster, 2)
