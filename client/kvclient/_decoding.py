@@ -79,12 +79,12 @@ _latency = _fast_constructor(DeliveryLatency)
 
 
 class Default(Value):
-    """The `default` of a get whose key does not exist. It is false, like the None that it replaces."""
+    """The `default` of a get whose key does not exist. Like the plain default, it is false if empty."""
 
     __slots__ = ()
 
     def __bool__(self) -> bool:
-        return False
+        return bool(self.value) and super().__bool__()
 
 
 class DefaultItem(KeyValue):
@@ -93,7 +93,7 @@ class DefaultItem(KeyValue):
     __slots__ = ()
 
     def __bool__(self) -> bool:
-        return False
+        return bool(self.value) and super().__bool__()
 
 
 _NOT_SERVED = Served(node="", role=_NO_ROLE, consistency=None, shard=0, revision=0, hlc=0, staleness=None)

@@ -106,6 +106,8 @@ LEASE = _table(
     ("id", "pass the lease itself, as in put(key, value, lease=lease), or use id_for(key)"),
     ("remaining_ttl", "use .ttl_remaining"),
 )
+KEY = _table(("version create_revision", "use .exists() or .absent()"), ("mod_revision mod", "use .revision"))
+ELECTION = _table(("is_leader proclaim", "use the result of campaign(), or leader()"))
 WATCH = _table(("cancel stop unsubscribe", "use close()"), ("listen get_message", "iterate, or use next()"))
 VALUE = _table(
     ("decode", "use .text"),
@@ -127,6 +129,8 @@ _ARGUMENTS = _table(
     ("match pattern", "use prefix=; there are no patterns"),
     ("prefix recurse recursive", "use range(prefix=...) or delete_prefix(prefix)"),
     ("serializable stale", 'use consistency="eventual"'),
+    ("compare success failure", "use txn().if_(...).then(...).else_(...).commit()"),
+    ("callback", "iterate over the watch, for example on a thread"),
     ("start_revision", "use resume_token="),
     ("blocking blocking_timeout", "use wait_timeout=, where 0 tries once"),
     ("host hosts port url endpoints", _CONNECT),
@@ -142,7 +146,7 @@ _ARGUMENTS_BY_FUNCTION = {
     ("connect_sync", "timeout"): "add ?timeout=SECONDS to the URI",
 }
 _TOO_MANY_ARGUMENTS = {
-    "get": "use default=... for a default, or get_many(keys) for several keys",
+    "get": "use default=... for a default, .json(Model) of the result for a model, or get_many(keys)",
     "exists": "use get_many(keys) for several keys",
     "delete": "use delete_many(keys) for several keys",
 }
@@ -240,16 +244,27 @@ def refusal(message: str) -> Callable[..., NoReturn]:
     return refuse
 
 
+def refuses_blocks(message: str) -> Callable[[Class], Class]:
+    """Return a class decorator that explains each kind of `with` which the class does not support."""
+
+    def decorate(cls: Class) -> Class:
+        for name in ("__enter__", "__exit__", "__aenter__", "__aexit__"):
+            if not hasattr(cls, name):
+                setattr(cls, name, refusal(message))
+        return cls
+
+    return decorate
+
+
+explains_wrong_with = refuses_blocks(
+    "{} does not support this `with`; write `async with` after kvclient.connect, and `with` after "
+    "kvclient.connect_sync"
+)
+
+
 def explains_client_mistakes(cls: Class) -> Class:
     """Explain the use of a client as a dict, with the wrong kind of `with`, or without `connect`."""
-    is_async = hasattr(cls, "__aenter__")
-    wrong_block = refusal(
-        "{} is for asyncio; write `async with`, or create a blocking client with kvclient.connect_sync"
-        if is_async
-        else "{} is blocking; write `with`, or create a client for asyncio with kvclient.connect"
-    )
-    for name in ("__enter__", "__exit__") if is_async else ("__aenter__", "__aexit__"):
-        setattr(cls, name, wrong_block)
+    explains_wrong_with(cls)
     not_a_dict = refusal("{} is not a dict; use get(key), put(key, value), delete(key) or exists(key)")
     for name in ("__getitem__", "__setitem__", "__delitem__", "__contains__"):
         setattr(cls, name, not_a_dict)

@@ -7,8 +7,13 @@ from dataclasses import dataclass
 from kvclient._lease_requests import LEASE_TTL_S
 from kvclient._namespace import Namespace
 from kvclient._requests import RANGE_LIMIT_MAX, invalid, key_bytes, quoted, seconds, value_bytes, wait_seconds
+from kvclient.errors import LockTimeout, TransientError
 from kvclient.types import Duration, StrOrBytes
 from kvcommon.key_text import abbreviate
+
+
+class LockOutage(LockTimeout, TransientError):
+    """A wait for a lock has ended while the cluster did not respond, so the lock may be free."""
 
 
 @dataclass(frozen=True, slots=True)

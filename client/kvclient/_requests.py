@@ -33,6 +33,7 @@ TXN_OPERATIONS_MAX = 128
 """The limit on the comparisons and the operations of both branches together."""
 TIMEOUT_S_MAX = 86_400
 STALENESS_S_MAX = 1_000_000_000
+_VALUE_ADVICE = "; put a number, a document or a model with json=, or with as_json=True in put_many"
 _CONSISTENCIES_BY_NAME = {consistency.name.lower(): consistency for consistency in Consistency}
 
 
@@ -404,7 +405,7 @@ def key_bytes(key: StrOrBytes) -> bytes:
 
 def value_bytes(value: StrOrBytes) -> bytes:
     """Validate a value and return it as bytes."""
-    raw = as_bytes("value", value, "; store a number, a document or a model with json=")
+    raw = as_bytes("value", value, _VALUE_ADVICE)
     if len(raw) > VALUE_SIZE_BYTES_MAX:
         raise invalid("value", f"has {len(raw)} bytes; values have at most {VALUE_SIZE_BYTES_MAX}")
     return raw
@@ -435,18 +436,6 @@ def _typed_document(value: object) -> Any:
 _JSON_ENCODER = json.JSONEncoder(
     ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_typed_document
 )
-
-
-def updated_document(key: bytes, value: object, model: object, stored: Value | None) -> Any:
-    """Return a typed value as a document that keeps the fields of `stored` which `model` does not know."""
-    from kvclient import _models
-
-    try:
-        if stored is None:
-            return _models.document_of(value, model)
-        return _models.updated_document(value, model, stored.value)
-    except ValueError as error:
-        raise InvalidArgument(f"the new value cannot be stored: {error}", key=key) from None
 
 
 def staleness_ms(consistency: Consistency, max_staleness: Duration | None) -> int:

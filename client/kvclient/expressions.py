@@ -14,9 +14,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Generic, NoReturn, TypeVar
 
+from kvclient import _hints
 from kvclient._lease_requests import LeaseHandle, keep_ttl_of, lease_number, ttl_ms
 from kvclient._requests import (
     MISSING,
+    as_bytes,
     content,
     increment_request,
     invalid,
@@ -55,6 +57,7 @@ class Compare:
         )
 
 
+@_hints.explains_mistakes(_hints.KEY)
 class Key:
     """The starting point for comparisons on one key.
 
@@ -79,7 +82,7 @@ class Key:
 
         The value of a missing key is unequal to every value, and neither less nor greater.
         """
-        return _Operand(self._key, "value", value_bytes)
+        return _Operand(self._key, "value", _compared_value)
 
     @property
     def number(self) -> _Operand[int]:
@@ -112,6 +115,10 @@ class Key:
 
     def __repr__(self) -> str:
         return f"Key({self._key!r})"
+
+
+def _compared_value(value: StrOrBytes) -> bytes:
+    return value_bytes(as_bytes("value", value, "; compare an integer with Key(...).number"))
 
 
 class _Operand(Generic[T]):

@@ -162,10 +162,10 @@ def is_typed(value: object) -> bool:
 
 @_hints.explains_mistakes(_hints.VALUE)
 class _Content(_Result):
-    """The base of the results that contain a key's value. They equal that value as bytes or as str."""
+    """The base of the results that contain a key's value. As text, they show only that value."""
 
     __slots__ = ()
-    _advice = "use .value for bytes, .text for a str, or .json() for a number or a document"
+    _advice = "use .key, .value for bytes, .text for a str, or .json() for a number or a document"
     key: bytes
     value: bytes
 
@@ -206,12 +206,8 @@ class _Content(_Result):
         except ValueError as error:  # This includes UnicodeDecodeError.
             raise InvalidJson(f"the value is not valid JSON: {error}", key=self.key or None) from None
 
-    def _equals_data(self, other: object) -> bool:
-        if isinstance(other, str):
-            return self.value == other.encode(errors="surrogatepass")
-        if isinstance(other, bytes | bytearray | memoryview):
-            return self.value == other
-        return super()._equals_data(other)
+    def __str__(self) -> str:
+        return self.value.decode(errors="backslashreplace")
 
     def __bool__(self) -> bool:
         if self.value in _FALSE_DOCUMENTS:
@@ -257,7 +253,7 @@ class KeyValue(_Content):
 class Value(_Content):
     """The result of `get`: a key with its value and metadata, and the replica that served it.
 
-    It is true if the key exists, and it equals its value as bytes or as str.
+    It is true if the key exists, and it equals its value as bytes, as str or in another `Value`.
     """
 
     key: bytes
@@ -274,12 +270,21 @@ class Value(_Content):
     """The hybrid logical clock timestamp of the last write."""
     tentative: bool
     """True if the value comes from an eventual write that is not in the log yet and may be superseded."""
-    ttl_remaining: float | None = field(default=None, compare=False)
+    ttl_remaining: float | None = None
     """The seconds until the key or its lease expires, or None if it does not expire."""
     lease: int = 0
     """The id of the key's lease, or 0."""
-    served: Served = field(compare=False)
+    served: Served
     """The replica that served the read."""
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, str):
+            return self.value == other.encode(errors="surrogatepass")
+        if isinstance(other, bytes | bytearray | memoryview | Value):
+            return self.value == (other.value if isinstance(other, Value) else other)
+        return _Result.__eq__(self, other)
+
+    __hash__ = _Result.__hash__
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -439,6 +444,8 @@ class IncrementResult(_Result, Generic[_Sum]):
     def _compare(self, relation: Callable[[Any, Any], bool], other: object) -> bool:
         if isinstance(other, bool) or not isinstance(other, Number):
             return _Result._equals_data(self, other)
+        if self.out_of_bounds:
+            raise TypeError("the increment was out of bounds and added nothing; test its truth value first")
         return relation(int(self), other)
 
     def _equals_data(self, other: object) -> bool:

@@ -318,7 +318,7 @@ class LockLost(LeaseExpired):
 class LockTimeout(KvError, TimeoutError):
     """The `wait_timeout` of a lock, a semaphore, an election or a barrier has expired.
 
-    This is also a `TimeoutError`. It is no `TransientError`, because it is normal that a lock is busy.
+    This is also a `TimeoutError`. It is a `TransientError` only if the cluster did not respond.
     """
 
     default_code = grpc.StatusCode.DEADLINE_EXCEEDED

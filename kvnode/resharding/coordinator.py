@@ -83,7 +83,7 @@ class SplitCoordinator(Subsystem):
         # A call to a member that has just started fails at once until the reconnect backoff has ended.
         while len(reports) < len(cluster_map.members) and (left := until - self._loop.time()) > POLL_INTERVAL:
             await asyncio.sleep(POLL_INTERVAL / 5)
-            reports |= await self._ask(cluster_map, request, left)
+            reports = {**reports, **await self._ask(cluster_map, request, left)}
         if missing := [member.name for member in cluster_map.members if member.name not in reports]:
             raise ChangeRefused(
                 f"a split needs every member, but {', '.join(missing)} cannot be reached: see kvctl "

@@ -31,6 +31,7 @@ Result: TypeAlias = PositionalResult | KvError
 
 
 @_hints.explains_mistakes(_hints.BATCH)
+@_hints.refuses_blocks("{} is no context manager; add its operations, and call run()")
 class AsyncBatch:
     """A builder for independent operations that are sent together. Create it with `kv.batch()`.
 

@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Self
 
+from kvclient import _hints
 from kvclient._async.context import ClientContext
 from kvclient._async.keyspace import AsyncKeyspace
 from kvclient._async.lock import AsyncLock, acquired_lock
@@ -18,6 +19,7 @@ from kvclient.errors import InvalidArgument
 from kvclient.types import Duration, KeyValue, StrOrBytes
 
 
+@_hints.explains_mistakes(_hints.ELECTION)
 class AsyncElection:
     """An election in which candidates become the leader in order of arrival. Create it with `kv.election`.
 

@@ -26,7 +26,7 @@ from kvclient._async.lease import AsyncLease
 from kvclient._backend import async_ as _backend
 from kvclient._decoding import key_value_from
 from kvclient._lease_requests import PendingGrant, granting_put, ttl_ms
-from kvclient._lock_options import queue_name
+from kvclient._lock_options import LockOutage, queue_name
 from kvclient._requests import Call, deadline_after, delete_call, range_call, txn_call
 from kvclient._txn_encoding import encode_compare, encode_operation
 from kvclient.errors import (
@@ -433,7 +433,7 @@ async def wait_in_queue(
             if time.monotonic() >= until:
                 failure = failure or entry.state.renewal_error
                 if failure:
-                    timeout_message += f"; the cluster did not respond: {failure}"
+                    raise LockOutage(f"{timeout_message}; the cluster did not respond: {failure}")
                 raise LockTimeout(timeout_message)
         if withdrawal is not None:
             withdrawal.check(entry)

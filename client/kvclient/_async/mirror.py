@@ -130,7 +130,7 @@ class AsyncMirror(Subscription, Mapping[StrOrBytes, KeyValue]):
 
         Args:
             key: The whole key, including the mirror's prefix.
-            default: The value of a key that does not exist. The result is then false and has revision 0.
+            default: The value of a key that does not exist. The result then has revision 0.
 
         Returns:
             The key with its value, or None if it does not exist.

@@ -23,6 +23,7 @@ from kvclient._lease_requests import LeaseHandle, expiring, required_ttl_ms
 from kvclient._namespace import ROOT, Namespace
 from kvclient._requests import Call, consistency_of, invalid, quoted, read_consistency
 from kvclient._reservation import Reservation
+from kvclient._typed_reads import TypedDocument
 from kvclient.errors import Conflict, DeadlineExceeded, KvError, SessionInvalid
 from kvclient.types import (
     Consistency,
@@ -100,7 +101,7 @@ class AsyncOperations:
 
         Args:
             key: 1 to 4,096 bytes. A str is encoded as UTF-8.
-            default: The value of a key that does not exist. The result is then a false `Value` at revision 0.
+            default: The value of a key that does not exist. The result is then a `Value` at revision 0.
             consistency: "strong", "eventual", "bounded" or, in a session, "session". Defaults to "strong", or
                 to "session" in a session.
             max_staleness: Seconds by which the serving replica may lag. It implies "bounded" consistency.
@@ -405,7 +406,7 @@ class AsyncOperations:
             KeyError: The key does not exist, and no `default` was given.
             InvalidJson: The stored value does not fit the model.
             InvalidArgument: The new value does not fit the model, or a field that the model does not know
-                belongs to a list item that was changed. Nothing was written.
+                could be lost, for example because its object was replaced. Nothing was written.
             OutcomeUnknown: The update may or may not have taken effect.
 
         Example:
@@ -415,6 +416,10 @@ class AsyncOperations:
         if not callable(change) or inspect.iscoroutinefunction(change):
             raise invalid("change", "expected a regular function that takes the value, such as a lambda")
 
+        if isinstance(default, type):
+            raise invalid("default", f"expected a value, such as {default.__name__}(), got the class")
+        from kvclient import _models
+
         async def body(transaction: AsyncOptimisticTransaction) -> T:
             stored = await transaction.get(raw)
             if stored is not None:
@@ -423,9 +428,8 @@ class AsyncOperations:
                 value = copy.deepcopy(default)
             else:
                 raise KeyError(f"the key {quoted(key)} does not exist; pass default= to create it")
-            returned = change(value)
-            value = value if returned is None else returned
-            transaction.put(raw, json=requests.updated_document(raw, value, model, stored), ttl=ttl)
+            value = _models.changed(value, model, change)
+            transaction.put(raw, json=TypedDocument(value, model), ttl=ttl)
             return value
 
         return await self.run_in_transaction(body, timeout=timeout)

@@ -25,9 +25,10 @@ from kvclient._lease_requests import LeaseHandle, keep_ttl_of
 from kvclient._namespace import Namespace
 from kvclient._requests import Call
 from kvclient._reservation import Reservation
+from kvclient._typed_reads import TypedReads
 from kvclient.errors import Conflict, DeadlineExceeded, KvError, Overloaded, QueueTimeout, Unavailable
 from kvclient.expressions import Delete, Increment, Key, Put
-from kvclient.types import Consistency, Duration, StrOrBytes, TxnResult, Value, is_typed
+from kvclient.types import Consistency, Duration, StrOrBytes, TxnResult, Value
 
 RESERVE_TIMEOUT_S = 4.5
 """The timeout of a read that waits for a reservation. Its first attempt outlasts a node's longest wait."""
@@ -71,6 +72,7 @@ class AsyncOptimisticTransaction:
         self._requested: set[bytes] = set()
         """The keys that the body has passed to `get`, including those that it had written before."""
         self._writes: dict[bytes, Put | Delete | Increment] = {}
+        self._typed = TypedReads()
         self.result: TxnResult | None = None
         """The result of the commit. It is None before the commit, and if there was nothing to commit."""
 
@@ -119,7 +121,7 @@ class AsyncOptimisticTransaction:
 
         Args:
             key: 1 to 4,096 bytes. A str is encoded as UTF-8.
-            default: The value of a key that does not exist. The result is then a false `Value` at revision 0.
+            default: The value of a key that does not exist. The result is then a `Value` at revision 0.
 
         Returns:
             A `Value`, as from the client's `get`, or None if the key does not exist.
@@ -136,13 +138,17 @@ class AsyncOptimisticTransaction:
             message = f"{requests.quoted(raw)} is incremented at commit; read it before incrementing it"
             raise requests.invalid("key", message)
         if written is not None:
-            return unstored_value(Value, raw, written.value) if isinstance(written, Put) else missing
+            return (
+                self._typed.track(unstored_value(Value, raw, written.value))
+                if isinstance(written, Put)
+                else missing
+            )
         if raw not in self._read:
             fetched = self._prefetched[raw] if raw in self._prefetched else await self._fetch(raw)
             self._check_open()
             self._read.setdefault(raw, fetched)  # Concurrent reads of a key all return the first response.
         value = self._read[raw]
-        return missing if value is None else value
+        return missing if value is None else self._typed.track(value)
 
     async def _fetch(self, key: bytes) -> Value | None:
         left = self._time_left()
@@ -205,8 +211,8 @@ class AsyncOptimisticTransaction:
     ) -> None:
         """Write a key at commit. The last write of a key wins.
 
-        If the transaction has read the key, a model or a dataclass keeps the stored fields that it does not
-        know, as in `update`.
+        A model or a dataclass that this transaction has read keeps the stored fields that it does not know,
+        as in `update`.
 
         Args:
             key: 1 to 4,096 bytes. A str is encoded as UTF-8.
@@ -223,8 +229,8 @@ class AsyncOptimisticTransaction:
         self._check_open()
         raw = requests.key_bytes(key)
         keep_ttl = keep_ttl_of(keep_ttl, raw in self._requested and ttl is None and lease is None)
-        if is_typed(json) and raw in self._read and not isinstance(self._writes.get(raw), Delete):
-            json = requests.updated_document(raw, json, type(json), self._read[raw])
+        if json is not requests.MISSING and value is requests.MISSING:
+            json = self._typed.document(raw, json)
         put = Put(raw, value, json=json, ttl=ttl, lease=lease, keep_ttl=keep_ttl)
         self._writes[raw] = _replacing(self._writes.get(raw), put)
 

@@ -32,6 +32,7 @@ Result: TypeAlias = PositionalResult | KvError
 
 
 @_hints.explains_mistakes(_hints.BATCH)
+@_hints.refuses_blocks("{} is no context manager; add its operations, and call run()")
 class Batch:
     """A builder for independent operations that are sent together. Create it with `kv.batch()`.
 

@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Self
 
+from kvclient import _hints
 from kvclient._lock_options import LockOptions
 from kvclient._namespace import Namespace
 from kvclient._requests import value_bytes, wait_seconds
@@ -19,6 +20,7 @@ from kvclient.errors import InvalidArgument
 from kvclient.types import Duration, KeyValue, StrOrBytes
 
 
+@_hints.explains_mistakes(_hints.ELECTION)
 class Election:
     """An election in which candidates become the leader in order of arrival. Create it with `kv.election`.
 

@@ -63,6 +63,7 @@ class _Use:
 
 
 @_hints.explains_mistakes(_hints.LOCK)
+@_hints.explains_wrong_with
 class Lock:
     """A distributed lock or one slot of a semaphore. Create it with `kv.lock` or `kv.semaphore`.
 
@@ -75,6 +76,7 @@ class Lock:
         self._context = context
         self._options = options
         self._name = queue_name(options.prefix)
+        self._is_leadership = False
         self._entry: LockKey | None = None
         """The lock key of the latest acquisition."""
         self._uses: list[weakref.ref[_Use]] = []
@@ -194,6 +196,10 @@ class Lock:
         return replace(Key(entry.key).revision == entry.revision, has_full_key=True)
 
     def __enter__(self) -> Self:
+        if self._is_leadership and self._to_release:  # The caller would wait for itself.
+            raise invalid(
+                "leadership", "is already held; put the election into the block, and campaign in it"
+            )
         use = _Use(is_block=True)
         self._acquire(use, self._options.wait_timeout)
         if self._options.raises_on_loss:
@@ -329,5 +335,6 @@ def acquired_lock(  # noqa: DOC101, DOC103, DOC201
 ) -> Lock:
     """Create a lock and acquire it. Unlike `acquire`, raise the `LockTimeout` that says what went wrong."""
     lock = Lock(context, options)
+    lock._is_leadership = True
     lock._acquire(_Use(is_block=False), wait_s, withdrawal)
     return lock

@@ -23,7 +23,7 @@ from kvclient import _retry
 from kvclient._backend import sync as _backend
 from kvclient._decoding import key_value_from
 from kvclient._lease_requests import PendingGrant, granting_put, ttl_ms
-from kvclient._lock_options import queue_name
+from kvclient._lock_options import LockOutage, queue_name
 from kvclient._requests import Call, deadline_after, delete_call, range_call, txn_call
 from kvclient._sync.context import ClientContext
 from kvclient._sync.keepalive import LeaseState, ShardLease
@@ -432,7 +432,7 @@ def wait_in_queue(
             if time.monotonic() >= until:
                 failure = failure or entry.state.renewal_error
                 if failure:
-                    timeout_message += f"; the cluster did not respond: {failure}"
+                    raise LockOutage(f"{timeout_message}; the cluster did not respond: {failure}")
                 raise LockTimeout(timeout_message)
         if withdrawal is not None:
             withdrawal.check(entry)

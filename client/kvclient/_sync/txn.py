@@ -18,6 +18,7 @@ from kvclient.types import Duration, TxnResult
 
 
 @_hints.explains_mistakes(_hints.TXN)
+@_hints.refuses_blocks("{} is no context manager; call commit(), or use kv.transaction() for a block")
 class Txn:
     """A builder for an atomic if-then-else transaction. Create it with `kv.txn()`.
 

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import copy
+import pickle
 import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, Literal
 
 import pytest
-from pydantic import BaseModel, ConfigDict, Field, SecretStr, model_validator
+from pydantic import BaseModel, ConfigDict, Field, SecretStr, computed_field, model_validator
 from pydantic.alias_generators import to_camel
 
 import kvclient
@@ -83,6 +85,15 @@ class Account(BaseModel):
     password: SecretStr
 
 
+class Blob(BaseModel, ser_json_bytes="base64"):
+    data: bytes
+
+
+@dataclass
+class PricedItem(Item):
+    price: int = 0
+
+
 class WriteOnly(BaseModel):
     name: str = Field("", serialization_alias="userName")
 
@@ -94,6 +105,8 @@ class WriteOnly(BaseModel):
         (ADA.model_copy(update={"logins": -1}), "field logins"),
         (Account(password="hunter2"), "asterisks"),
         (WriteOnly(name="ada"), "userName"),
+        (Blob(data=b"hello"), "val_json_bytes"),
+        (Cart(PricedItem("tea", price=3)), "PricedItem would become"),
     ],
 )
 async def test_value_that_could_not_be_read_back_is_rejected(
@@ -131,6 +144,8 @@ async def test_update_of_a_missing_key_needs_a_default(kv: kvclient.AsyncClient)
         (lambda cart: replace(cart, items=[]), {"items": []}),
         (lambda cart: cart.items.reverse(), {"items": [JAM, TEA]}),
         (lambda cart: cart.items.remove(Item("tea")), {"items": [JAM]}),
+        (lambda cart: setattr(cart.items[1], "count", 2), {"items": [TEA, {**JAM, "count": 2}]}),
+        (copy.deepcopy, {}),
         (lambda cart: cart.items.insert(0, Item("oil")), {"items": [{"name": "oil", "count": 1}, TEA, JAM]}),
         (lambda cart: cart.saved.clear(), {"saved": {}}),
         (
@@ -147,24 +162,105 @@ async def test_update_through_an_older_model_keeps_newer_fields(
     assert (await kv.get("cart")).json() == {**NEWER_CART, **expected}
 
 
-async def test_update_fails_if_a_newer_field_belongs_to_a_changed_list_item(kv: kvclient.AsyncClient) -> None:
-    """The item may have been changed, which would keep its price, or replaced, which would not."""
+async def test_update_fails_if_an_object_with_a_newer_field_is_replaced(kv: kvclient.AsyncClient) -> None:
+    """The new item may be a changed copy, which should keep the price, or another item, which should not."""
     await kv.put("cart", json=NEWER_CART)
-    with pytest.raises(InvalidArgument, match=r"'cart'.*items\.1\.price"):
-        await kv.update("cart", Cart, lambda cart: setattr(cart.items[1], "count", 2))
+    with pytest.raises(InvalidArgument, match=r"'cart'.*email"):
+        await kv.update("cart", Cart, lambda cart: replace(cart, owner=Item("bob")))
     assert (await kv.get("cart")).json() == NEWER_CART
 
 
-async def test_transaction_keeps_newer_fields_of_a_key_that_it_has_read(kv: kvclient.AsyncClient) -> None:
-    await kv.put_many({"read": TEA, "blind": TEA, "deleted": TEA}, as_json=True)
+class Tag(BaseModel, frozen=True):
+    name: str
+
+
+class Card(BaseModel):
+    kind: Literal["card"]
+
+
+class Bank(BaseModel):
+    kind: Literal["bank"]
+
+
+class Profile(BaseModel):
+    tags: set[Tag] = set()
+    payment: Card | Bank | None = None
+    note: str = Field("", exclude=True)
+    visits: int = 0
+
+    @computed_field
+    def twice(self) -> int:
+        return 2 * self.visits
+
+
+async def test_newer_fields_follow_their_objects(kv: kvclient.AsyncClient) -> None:
+    def change(profile: Profile) -> None:
+        assert Tag(name="a") in profile.tags
+        profile.visits = 5
+        profile.payment = Bank(kind="bank")
+
+    tags = [{"name": name, "colour": name.upper()} for name in "abcdefgh"]
+    card = {"kind": "card", "token": "t"}
+    await kv.put("p", json={"tags": tags, "payment": card, "note": "private", "visits": 1, "twice": 2})
+    await kv.update("p", Profile, change)
+    found = (await kv.get("p")).json()
+    assert sorted(found.pop("tags"), key=str) == tags
+    assert found == {"payment": {"kind": "bank"}, "note": "private", "visits": 5, "twice": 10}
+
+
+@dataclass(slots=True)
+class Slotted:
+    name: str
+
+
+class WithConstructor(BaseModel):
+    name: str
+
+    def __init__(self, **fields: Any) -> None:
+        super().__init__(**fields)
+
+
+@pytest.mark.parametrize("model", [Slotted, WithConstructor])
+async def test_type_that_hides_its_newer_fields_keeps_them_or_fails(
+    kv: kvclient.AsyncClient, model: Any
+) -> None:
+    """pydantic 2.14 cannot collect the extra fields of these types, so only the outermost are kept."""
+    await kv.put_many({"one": TEA, "list": [TEA]}, as_json=True)
+    await kv.update("one", model, lambda item: setattr(item, "name", "oil"))
+    with pytest.raises(InvalidArgument, match="field count"):
+        await kv.update("list", list[model], list.reverse)
+    assert [item.json() async for item in kv.range()] == [[TEA], {**TEA, "name": "oil"}]
+
+
+async def test_transaction_keeps_the_newer_fields_of_what_it_has_decoded(kv: kvclient.AsyncClient) -> None:
+    await kv.put_many({"copied": TEA, "list": [TEA, JAM], "unrelated": TEA}, as_json=True)
     async with kv.transaction() as t:
-        item = replace((await t.get("read")).json(Item), count=2)
-        await t.get("deleted")
-        t.delete("deleted")
-        for key in ("read", "blind", "deleted"):
-            t.put(key, json=item)
-    found = await kv.get_many(["read", "blind", "deleted"])
-    assert [value.json().get("price") for value in found.values()] == [3, None, None]
+        t.put("copied", json=replace((await t.get("copied")).json(Item), count=2))
+        items = (await t.get("list")).json(list[Item])
+        t.put("moved", json=items[1])
+        t.put("list", json=[Item("oil"), *items][::-1])
+        assert type(pickle.loads(pickle.dumps(await t.get("unrelated")))) is kvclient.Value
+        t.put("unrelated", json=Item("oil"))
+    oil = {"name": "oil", "count": 1}
+    assert [item.json() async for item in kv.range()] == [{**TEA, "count": 2}, [JAM, TEA, oil], JAM, oil]
+
+
+@pytest.mark.parametrize(
+    ("model", "change"),
+    [
+        (Cart, lambda cart: cart.items.pop()),
+        (Cart, lambda cart: cart.owner),
+        (dict, lambda cart: cart.pop("owner")),
+        (dict, lambda cart: cart.setdefault("owner", {})),
+    ],
+)
+async def test_accidental_result_of_a_change_is_not_stored(
+    kv: kvclient.AsyncClient, model: Any, change: Callable[[Any], Any]
+) -> None:
+    await kv.put("cart", json=NEWER_CART)
+    with pytest.raises(InvalidArgument):
+        await kv.update("cart", model, change)
+    assert (await kv.get("cart")).json() == NEWER_CART
 
 
 class Migrated(BaseModel):

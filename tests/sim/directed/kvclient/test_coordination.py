@@ -115,9 +115,35 @@ async def test_lease_object_works_in_batches_and_transactions(
 async def test_campaign_that_times_out_during_an_outage_reports_the_outage(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
+    leadership = await kv.election("busy").campaign()
+    with pytest.raises(errors.LockTimeout) as busy:
+        await kv.election("busy").campaign(wait_timeout=1)
+    await leadership.release()
     cluster.nodes["n1"].kill()
-    with pytest.raises(errors.LockTimeout, match="the cluster did not respond"):
+    with pytest.raises(errors.LockTimeout, match="the cluster did not respond") as outage:
         await kv.election("job").campaign(wait_timeout=3)
+    assert [isinstance(one.value, errors.TransientError) for one in (busy, outage)] == [False, True]
+
+
+@on_simulated_cluster(nodes=1)
+async def test_entering_a_leadership_fails_instead_of_waiting_for_itself(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    with pytest.raises(errors.InvalidArgument, match="put the election into the block"):
+        async with await kv.election("job").campaign():
+            pass
+
+
+@on_simulated_cluster(nodes=1)
+async def test_watches_and_mirrors_decode_typed_values(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    async with kv.watch("n") as changes, kv.mirror("n") as mirror:
+        assert mirror.get("n", "[]").json(list[float]) == []
+        await kv.update("n", list[int], lambda numbers: numbers.append(1), default=[])
+        await mirror.wait_for(lambda: "n" in mirror)
+        assert (await changes.next()).json(set[int]) == mirror["n"].json(set[int]) == {1}
+        await kv.delete("n")
+        with pytest.raises(errors.InvalidJson, match="a delete has no value"):
+            (await changes.next()).json(set[int])
 
 
 @pytest.mark.parametrize("kind", ["batch", "txn"])

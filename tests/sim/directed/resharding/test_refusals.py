@@ -28,8 +28,8 @@ from tests.sim.directed.resharding.splitting import (
     values,
 )
 from tests.sim.directed.space.test_full_store import MIB, SMALL, VALUE, limit
-from tests.sim.network import LinkQuality
 from tests.sim.directed.steps import outcome
+from tests.sim.network import LinkQuality
 from tests.sim.workloads.revocation import Admin
 
 
