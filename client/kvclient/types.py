@@ -156,7 +156,14 @@ class _Result:
 
 
 def is_typed(value: object) -> bool:
-    """Return True for an instance of a pydantic model or a dataclass."""
+    """Recognize a typed value without importing pydantic.
+
+    Args:
+        value: Any object.
+
+    Returns:
+        True for an instance of a pydantic model or a dataclass.
+    """
     return hasattr(type(value), "__pydantic_core_schema__") or is_dataclass(type(value))
 
 

@@ -177,7 +177,7 @@ def test_every_error_and_exit_code_is_documented() -> None:
     assert {cls.reason for cls in _subclasses(errors.KvnodeError)} <= words_of(server)
     assert "NO_LEADER (UNAVAILABLE, definite, NoLeader, exit code 4)" in server
     assert "OUTCOME_UNKNOWN (UNAVAILABLE, not definite, OutcomeUnknown, exit code 5)" in server
-    exceptions = {cls.__name__ for cls in _subclasses(kvclient.KvError)}
+    exceptions = {cls.__name__ for cls in _subclasses(kvclient.KvError) if "._" not in cls.__module__}
     assert exceptions <= words_of(sections["Exceptions of the SDK"])
     assert {str(code.value) for code in ExitCode} <= words_of(sections["Exit codes of kvctl"])
     codes = {str(code) for code in vars(exit_codes).values() if isinstance(code, int)}

@@ -357,7 +357,7 @@ def test_next_step_reaches_the_same_cluster_with_the_same_credentials(
     run: Run, cluster: AdminCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("KVCLIENT_CREDENTIALS", "")  # The option changes the variable.
-    monkeypatch.setattr("kvcommon.credentials.Credentials.of_environment", lambda: NO_CREDENTIALS)
+    monkeypatch.setattr("kvcommon.credentials.Credentials.of_environment", lambda *_: NO_CREDENTIALS)
     endpoints = os.environ["KVCTL_ENDPOINTS"]
     monkeypatch.delenv("KVCTL_ENDPOINTS")
     cluster.leaders[1] = None

@@ -29,7 +29,10 @@ def command_lines(page: Path) -> Iterator[list[str]]:
 
 
 PAGES = [
-    page for page in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))) if any(command_lines(page))
+    page
+    for page in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
+    if page != ROOT / "docs/reference/kvctl.md"  # This page is generated, and shows usage lines.
+    if any(command_lines(page))
 ]
 
 
