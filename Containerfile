@@ -1,7 +1,7 @@
 # The image of kvnode and kvctl. docs/containers.md explains how to build and run it.
 #
-#     podman build --format docker -t kvnode -t kvnode:0.2.0 .
-#     docker build -f Containerfile -t kvnode -t kvnode:0.2.0 .
+#     podman build --format docker -t kvnode -t kvnode:0.3.0 .
+#     docker build -f Containerfile -t kvnode -t kvnode:0.3.0 .
 
 # The base must be Debian 12 or newer. It may already contain python3.
 ARG BASE=debian:bookworm-slim

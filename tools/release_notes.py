@@ -1,6 +1,6 @@
 """Prints the changelog's section for a release tag, and fails if the tag does not match the code.
 
-python -m tools.release_notes v0.2.0
+python -m tools.release_notes v0.3.0
 """
 
 from __future__ import annotations

@@ -1,3 +1,3 @@
 """Code that the server, the SDK and kvctl share. This package is not a public API."""
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"

@@ -2,7 +2,7 @@
 name: kvnode
 
 x-container: &container
-  image: ${IMAGE:-kvnode:0.2.0}
+  image: ${IMAGE:-kvnode:0.3.0}
   read_only: true
   cap_drop: [ALL]
   security_opt: [no-new-privileges]
