@@ -76,15 +76,16 @@ _delete_result = _fast_constructor(DeleteResult)
 _increment_result = _fast_constructor(IncrementResult)
 _change = _fast_constructor(Change)
 _latency = _fast_constructor(DeliveryLatency)
+_FALSE_DEFAULTS = (b"", b"false", b"null")
 
 
 class Default(Value):
-    """The `default` of a get whose key does not exist. Like the plain default, it is false if empty."""
+    """The `default` of a get whose key does not exist. It is false if it is empty, `false` or `null`."""
 
     __slots__ = ()
 
     def __bool__(self) -> bool:
-        return bool(self.value) and super().__bool__()
+        return self.value not in _FALSE_DEFAULTS
 
 
 class DefaultItem(KeyValue):
@@ -93,7 +94,7 @@ class DefaultItem(KeyValue):
     __slots__ = ()
 
     def __bool__(self) -> bool:
-        return bool(self.value) and super().__bool__()
+        return self.value not in _FALSE_DEFAULTS
 
 
 _NOT_SERVED = Served(node="", role=_NO_ROLE, consistency=None, shard=0, revision=0, hlc=0, staleness=None)

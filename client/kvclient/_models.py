@@ -16,6 +16,7 @@ from collections import Counter, deque
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache
+from itertools import product
 from typing import Any, get_origin
 
 from kvclient.errors import InvalidArgument, InvalidJson
@@ -35,6 +36,7 @@ if tuple(map(int, pydantic.VERSION.split(".")[:2])) < (2, 12):
 _UNKNOWN_FIELD_ERRORS = ("extra_forbidden", "unexpected_keyword_argument")
 _BYTES_ADVICE = 'set both ser_json_bytes and val_json_bytes to "base64" in its configuration'
 _PROBLEMS_SHOWN = 3
+_COLLECTIONS = (list, tuple, set, frozenset, deque)
 
 
 @lru_cache(maxsize=1_024)
@@ -130,11 +132,13 @@ def _is_model(kind: type) -> bool:
 def _loss(value: Any, read_back: Any, model: Any, text: str) -> str:
     """Describe what a round trip has lost. Other differences are allowed, because validators normalize."""
     before, after = list(_parts(value)), list(_parts(read_back))
-    kinds = {type(part) for part in after if is_typed(part)}
-    for kind in {type(part) for part in before if is_typed(part)} - kinds:
-        for base in kinds.intersection(kind.__mro__):
-            if _members(kind).keys() - _members(base).keys():
-                return f"its {kind.__name__} would become a {base.__name__}; declare a union of the classes"
+    given, read = _classes(value), _classes(read_back)
+    for kind, other in product(given - read, read - given):
+        if not issubclass(kind, other) or _members(kind).keys() - _members(other).keys():
+            return (
+                f"its {kind.__name__} would become a {other.__name__}; declare a union of the classes, and "
+                "give each a Literal field that tells them apart"
+            )
     if _secrets(before) - _secrets(after):
         return "a secret would become asterisks; add a field_serializer that returns get_secret_value()"
     binary = [{part for part in parts if isinstance(part, bytes)} for parts in (before, after)]
@@ -146,6 +150,10 @@ def _loss(value: Any, read_back: Any, model: Any, text: str) -> str:
             "serialization_alias and init=False"
         )
     return ""
+
+
+def _classes(value: Any) -> Counter[type]:
+    return Counter(type(part) for part in _parts(value) if is_typed(part))
 
 
 def _secrets(parts: list[Any]) -> set[str]:
@@ -165,7 +173,7 @@ def _parts(value: Any) -> Iterator[Any]:
         inner = [getattr(value, name, None) for name in _members(type(value))]
     elif isinstance(value, dict):
         inner = value.values()
-    elif isinstance(value, list | tuple | set | frozenset | deque):
+    elif isinstance(value, _COLLECTIONS):
         inner = value
     for part in inner:
         yield from _parts(part)
@@ -235,31 +243,47 @@ def _take_extra(instance: Any, names: set[Any]) -> dict[str, Any]:
 
 
 def _attach(value: Any, document: Any, unknown: dict[int, dict[str, Any]]) -> list[str]:
-    """Add the unknown fields of the objects in `value` to its document. Return the names without a place.
-
-    An object's place is the part of the document that equals its own serialization. Equal objects take their
-    places in order.
-    """
+    """Add the unknown fields of the objects in `value` to its document. Return the names without a place."""
     if not unknown:
         return []
-    places: dict[str, deque[dict[str, Any]]] = {}
-    for part in _parts(document):
-        if isinstance(part, dict):
-            places.setdefault(json.dumps(part), deque()).append(part)
-    unplaced: list[str] = []
-    for part in filter(is_typed, _parts(value)):
-        equal = places.get(json.dumps(_dump(type(part), part)))
-        if equal:
-            _add(equal.popleft(), part, unknown.get(id(part), {}))
-        else:
-            unplaced += unknown.get(id(part), ())
-    return unplaced
+    # A custom serializer may have moved an object, so a place must also equal the object's own serialization.
+    places = [
+        (part, place)
+        for part, place in _places(value, document)
+        if id(part) in unknown and isinstance(place, dict) and place == _dump(type(part), part)
+    ]
+    for part, place in places:
+        _add(place, part, unknown[id(part)])
+    placed = {id(part) for part, _ in places}
+    return [name for number, fields in unknown.items() if number not in placed for name in fields]
+
+
+def _places(value: Any, document: Any) -> Iterator[tuple[Any, Any]]:
+    """Yield each part of a value with the part of its document that has the same position."""
+    yield value, document
+    inner: Any = ()
+    if isinstance(value, pydantic.RootModel):
+        inner = [(value.root, document)]
+    elif is_typed(value) and isinstance(document, dict):
+        described = getattr(type(value), "__pydantic_fields__", {})
+        for name in _members(type(value)):
+            alias = getattr(described.get(name), "serialization_alias", None)
+            yield from _places(getattr(value, name, None), document.get(alias or name))
+    elif isinstance(value, dict) and isinstance(document, dict):
+        inner = zip(value.values(), document.values(), strict=False)
+    elif isinstance(value, _COLLECTIONS) and isinstance(document, list):
+        inner = zip(value, document, strict=False)
+    for part, place in inner:
+        yield from _places(part, place)
 
 
 def _add(place: dict[str, Any], instance: Any, unknown: dict[str, Any]) -> None:
-    computed = getattr(type(instance), "model_computed_fields", ())
+    """Add stored fields to an object's document. Computed and excluded ones get their present values."""
+    excluded = [name for name, field in _members(type(instance)).items() if getattr(field, "exclude", False)]
+    declared = {*getattr(type(instance), "model_computed_fields", ()), *excluded}
     for name, stored in unknown.items():
-        place.setdefault(name, _dump(Any, getattr(instance, name)) if name in computed else stored)
+        present = getattr(instance, name) if name in declared else stored
+        place.setdefault(name, _dump(Any, present.get_secret_value() if _secrets([present]) else present))
 
 
 def _lost_names(stored: Any, written: Any, flagged: set[Any]) -> list[str]:
@@ -284,6 +308,7 @@ class Readings:
 
     def __init__(self) -> None:
         self._by_key: dict[bytes, list[_Reading]] = {}
+        """The readings of deleted keys are listed under the empty key, which cannot be written."""
 
     def decode(self, key: bytes, stored: bytes, model: Any) -> Any:
         """Decode a value like the function `decode`, and remember what its type does not know."""
@@ -315,9 +340,15 @@ class Readings:
         own = [reading for reading in self._by_key.get(key, ()) if type(reading.value) is type(value)]
         if own:
             source = next((one for one in own if any(id(part) in objects for part in one.objects)), own[-1])
+            lost += source.lost
+        if own and source.unknown:
             read = {id(part) for reading in readings for part in reading.objects}
             new = [part for part in objects.values() if id(part) not in read and part is not value]
-            lost = [*source.lost, *_follow_copies(source, objects, new, unknown)]
+            lost += _follow_copies(source, objects, new, unknown)
+            # A dict in place of an object is a copy that cannot be traced.
+            as_dicts = _classes(_validate(model, plain)) - _classes(value)
+            gone = [part for part in source.objects if type(part) in as_dicts and id(part) not in objects]
+            lost += [name for part in gone for name in source.unknown.get(id(part), ())]
         lost += _attach(value, document, {number: unknown[number] for number in unknown if number in objects})
         if own and isinstance(document, dict) and id(value) not in unknown.keys() & objects.keys():
             _add(document, value, source.of_root)  # The value is a copy, or another object for the same key.
@@ -326,11 +357,40 @@ class Readings:
             meanings = [_contents(model, _validate(model, text)) for text in (plain, completed)]
             lost = [*source.of_root] if own and meanings[0] != meanings[1] else []
         if lost:
-            raise ValueError(
-                f"it could lose the stored field {lost[0]}, which its model does not know; add that "
-                "field to the model, modify nested objects instead of replacing them, or use a dict"
-            )
+            raise _could_lose(lost[0])
         return document
+
+    def check_replacement(self, key: bytes, value: Any, stored: bytes) -> None:
+        """Raise ValueError if a value of another type than was read would drop an unknown field."""
+        own = self._by_key.get(key, ())
+        if any(type(reading.value) is type(value) for reading in own):
+            return
+        names = [
+            name
+            for one in own
+            for fields in (one.of_root, one.lost, *one.unknown.values())
+            for name in fields
+        ]
+        kept: set[str] = set()
+        if names:
+            with suppress(ValueError):
+                kept = {
+                    name for part in _parts(json.loads(stored)) if isinstance(part, dict) for name in part
+                }
+        if lost := [name for name in names if name not in kept]:
+            raise _could_lose(lost[0])
+
+    def forget(self, key: bytes) -> None:
+        """Let the next value of a deleted key start afresh. The objects that were read keep their fields."""
+        self._by_key.setdefault(b"", []).extend(self._by_key.pop(key, ()))
+
+
+def _could_lose(name: str) -> ValueError:
+    return ValueError(
+        f"it could lose the stored field {name}, which its model does not know; add that field to the model, "
+        "or modify the objects that were read and write them. To drop the field, delete the key before you "
+        "put it in a transaction"
+    )
 
 
 def _follow_copies(
@@ -341,12 +401,27 @@ def _follow_copies(
     A missing object was removed, unless a new one of its class may be a changed copy of it.
     """
     missing = [part for part in source.objects if id(part) not in objects and part is not source.value]
-    for part in list(missing):
-        if (copy := next((one for one in new if type(one) is type(part) and one == part), None)) is not None:
-            unknown[id(copy)] = unknown.get(id(part), {})
-            new = [one for one in new if one is not copy]
-            missing = [one for one in missing if one is not part]
-    kinds = set(map(type, new))
-    for part in missing:
-        if type(part) in kinds:
-            yield from unknown.get(id(part), ())
+    new_ids = set(map(id, new))
+    removed, added = [], set()
+    for equal in _equal_groups([*missing, *new]):
+        originals = [part for part in equal if id(part) not in new_ids]
+        copies = equal[len(originals) :]
+        fields = [unknown.get(id(part), {}) for part in originals]
+        if copies and len(copies) != len(originals) and any(found != fields[0] for found in fields):
+            yield from (name for found in fields for name in found)
+        unknown.update(zip(map(id, copies), fields, strict=False))
+        removed += originals[len(copies) :]
+        added.update(map(type, copies[len(originals) :]))
+    yield from (name for part in removed if type(part) in added for name in unknown.get(id(part), ()))
+
+
+def _equal_groups(parts: list[Any]) -> list[list[Any]]:
+    """Group equal objects, and keep their order. Only objects with the same contents are compared."""
+    similar: dict[Any, list[list[Any]]] = {}
+    for part in parts:
+        groups = similar.setdefault((type(part), frozenset(_contents(type(part), part).items())), [])
+        if (group := next((group for group in groups if group[0] == part), None)) is None:
+            groups.append([part])
+        else:
+            group.append(part)
+    return [group for groups in similar.values() for group in groups]

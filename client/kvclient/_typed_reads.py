@@ -5,6 +5,8 @@ This module imports `_models`, and with it pydantic, only after the application 
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import fields
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -67,8 +69,26 @@ class TypedReads:
             value = TypedDocument(value, type(value))
         from kvclient._models import Readings
 
-        try:
+        with _refusing(key):
             return (self._readings or Readings()).document(key, *value)
-        except (TypeError, ValueError) as error:
-            message = error.message if isinstance(error, KvError) else error
-            raise InvalidArgument(f"the new value cannot be stored: {message}", key=key) from None
+
+    def check_replacement(self, key: bytes, value: Any, stored: bytes) -> None:
+        """Raise `InvalidArgument` if a put of `value`, encoded as `stored`, would drop an unknown field."""
+        if self._readings is not None:
+            with _refusing(key):
+                plain = value.value if isinstance(value, TypedDocument) else value
+                self._readings.check_replacement(key, plain, stored)
+
+    def forget(self, key: bytes) -> None:
+        """Note that the transaction has deleted a key, and with it the key's unknown fields."""
+        if self._readings is not None:
+            self._readings.forget(key)
+
+
+@contextmanager
+def _refusing(key: bytes) -> Iterator[None]:
+    try:
+        yield
+    except (TypeError, ValueError) as error:
+        message = error.message if isinstance(error, KvError) else error
+        raise InvalidArgument(f"the new value cannot be stored: {message}", key=key) from None

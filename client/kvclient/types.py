@@ -216,6 +216,9 @@ class _Content(_Result):
     def __str__(self) -> str:
         return self.value.decode(errors="backslashreplace")
 
+    def __format__(self, specification: str) -> str:
+        return format(str(self), specification)
+
     def __bool__(self) -> bool:
         if self.value in _FALSE_DOCUMENTS:
             warnings.warn(
@@ -447,6 +450,9 @@ class IncrementResult(_Result, Generic[_Sum]):
         if self.value is None:
             raise TypeError("an eventual increment does not know the sum; use a strong one, or get the key")
         return self.value
+
+    def __str__(self) -> str:
+        return repr(self) if self.value is None or self.out_of_bounds else str(self.value)
 
     def _compare(self, relation: Callable[[Any, Any], bool], other: object) -> bool:
         if isinstance(other, bool) or not isinstance(other, Number):

@@ -368,7 +368,7 @@ class AsyncOperations:
 
         Example:
             current = await kv.get("config")
-            await kv.compare_and_set("config", "v2", current.revision if current else 0)
+            await kv.compare_and_set("config", "v2", 0 if current is None else current.revision)
         """
         expected = requests.revision_of("revision", revision)
         return await self.put(

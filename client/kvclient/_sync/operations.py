@@ -369,7 +369,7 @@ class Operations:
 
         Example:
             current = kv.get("config")
-            kv.compare_and_set("config", "v2", current.revision if current else 0)
+            kv.compare_and_set("config", "v2", 0 if current is None else current.revision)
         """
         expected = requests.revision_of("revision", revision)
         return self.put(

@@ -228,9 +228,9 @@ class OptimisticTransaction:
         self._check_open()
         raw = requests.key_bytes(key)
         keep_ttl = keep_ttl_of(keep_ttl, raw in self._requested and ttl is None and lease is None)
-        if json is not requests.MISSING and value is requests.MISSING:
-            json = self._typed.document(raw, json)
-        put = Put(raw, value, json=json, ttl=ttl, lease=lease, keep_ttl=keep_ttl)
+        document = json if json is requests.MISSING else self._typed.document(raw, json)
+        put = Put(raw, value, json=document, ttl=ttl, lease=lease, keep_ttl=keep_ttl)
+        self._typed.check_replacement(raw, json, put.value)
         self._writes[raw] = _replacing(self._writes.get(raw), put)
 
     def delete(self, key: StrOrBytes) -> None:
@@ -244,6 +244,7 @@ class OptimisticTransaction:
         """
         self._check_open()
         delete = Delete(key)
+        self._typed.forget(delete.key)
         self._writes[delete.key] = delete
 
     def increment(

@@ -323,7 +323,7 @@ class Visit:
                     )
             except CliError as error:
                 history = error
-        value = item.value if item else b""
+        value = b"" if item is None else item.value
         is_editable = len(value) <= keys.SHOWN_SIZE_BYTES_MAX
         if status == 409 and (is_stale or not is_editable):  # The page would have no editor to say so.
             message = "another client has changed this key, so nothing was written"
@@ -334,7 +334,8 @@ class Visit:
             )
         text, is_hex = draft or keys.draft_of(value if is_editable else b"")
         # A draft stays based on the revision that the user has seen, until a conflict has shown a later one.
-        revision = self._form.seen("revision") if draft and status != 409 else item.revision if item else 0
+        stored_revision = 0 if item is None else item.revision
+        revision = self._form.seen("revision") if draft and status != 409 else stored_revision
         return self._page(
             "key",
             status,

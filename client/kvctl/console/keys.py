@@ -87,7 +87,7 @@ def browse(
         token = b"" if page.items else page.next_page_token  # A page may consist of deleted keys.
         if page.items:
             last = entries[-1]
-            start = last.key + b"\0" if last.item else last.key[:-1] + bytes([SEPARATOR[0] + 1])
+            start = last.key + b"\0" if last.item is not None else last.key[:-1] + bytes([SEPARATOR[0] + 1])
             # Large folders make most of a page useless, so the next one is smaller.
             limit = min(ROWS_MAX + 1, 4 * (len(entries) - known))
         size_bytes += sum(len(item.value) for item in page.items)

@@ -125,6 +125,12 @@ def test_truth_of_a_false_document_warns(client: kvclient.Client, key: str) -> N
         assert caught[0].filename == __file__
 
 
+def test_false_default_is_false_and_results_can_be_formatted(client: kvclient.Client) -> None:
+    assert not client.get("missing", default="false")
+    client.delete("sum")
+    assert f"{client.increment('sum', 7)} {client.get('sum'):>3}" == "7   7"
+
+
 async def test_asyncio_client_explains_arguments_and_blocks(kv: kvclient.AsyncClient) -> None:
     assert inspect.iscoroutinefunction(kv.put)
     with pytest.raises(TypeError, match="use ttl="):

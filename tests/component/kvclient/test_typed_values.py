@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import json
 import pickle
 import subprocess
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any, Literal
 
@@ -98,6 +99,18 @@ class WriteOnly(BaseModel):
     name: str = Field("", serialization_alias="userName")
 
 
+@dataclass
+class Gift:
+    name: str
+    count: int = 1
+
+
+@dataclass
+class Parcel:
+    contents: list[Item | Gift]
+    sample: PricedItem | None = None
+
+
 @pytest.mark.parametrize(
     ("value", "problem"),
     [
@@ -107,6 +120,8 @@ class WriteOnly(BaseModel):
         (WriteOnly(name="ada"), "userName"),
         (Blob(data=b"hello"), "val_json_bytes"),
         (Cart(PricedItem("tea", price=3)), "PricedItem would become"),
+        (Parcel([PricedItem("tea")], sample=PricedItem("jam")), "PricedItem would become"),
+        (Parcel([Item("tea"), Gift("jam")]), "Gift would become"),
     ],
 )
 async def test_value_that_could_not_be_read_back_is_rejected(
@@ -170,6 +185,51 @@ async def test_update_fails_if_an_object_with_a_newer_field_is_replaced(kv: kvcl
     assert (await kv.get("cart")).json() == NEWER_CART
 
 
+@dataclass
+class Order:
+    labels: dict[str, Any]
+    item: Item
+
+
+async def test_newer_field_does_not_move_to_an_equal_dict(kv: kvclient.AsyncClient) -> None:
+    stored = {"labels": {"name": "tea", "count": 1}, "item": TEA}
+    await kv.put("order", json=stored)
+    await kv.update("order", Order, lambda order: None)
+    assert (await kv.get("order")).json() == stored
+
+
+async def test_update_fails_if_a_copy_has_several_possible_originals(kv: kvclient.AsyncClient) -> None:
+    stored = [TEA, {**TEA, "price": 4}]
+    await kv.put("list", json=stored)
+    await kv.update("list", list[Item], copy.deepcopy)
+    with pytest.raises(InvalidArgument, match="field price"):
+        await kv.update("list", list[Item], lambda items: copy.deepcopy(items)[1:])
+    assert (await kv.get("list")).json() == stored
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        lambda cart: {"json": asdict(cart)},
+        lambda cart: {"value": json.dumps(asdict(cart))},
+        lambda cart: {"json": Gift("jam")},
+        lambda cart: {"json": replace(cart, items=[asdict(item) for item in cart.items])},
+    ],
+    ids=["dict", "text", "other class", "nested dicts"],
+)
+async def test_transaction_drops_newer_fields_only_after_a_delete(
+    kv: kvclient.AsyncClient, arguments: Callable[[Cart], dict[str, Any]]
+) -> None:
+    await kv.put("cart", json=NEWER_CART)
+    async with kv.transaction() as t:
+        cart = (await t.get("cart")).json(Cart)
+        with pytest.raises(InvalidArgument, match="could lose the stored field"):
+            t.put("cart", **arguments(cart))
+        t.delete("cart")
+        t.put("cart", **arguments(cart))
+    assert "coupon" not in (await kv.get("cart")).json()
+
+
 class Tag(BaseModel, frozen=True):
     name: str
 
@@ -197,6 +257,7 @@ async def test_newer_fields_follow_their_objects(kv: kvclient.AsyncClient) -> No
     def change(profile: Profile) -> None:
         assert Tag(name="a") in profile.tags
         profile.visits = 5
+        profile.note += "!"
         profile.payment = Bank(kind="bank")
 
     tags = [{"name": name, "colour": name.upper()} for name in "abcdefgh"]
@@ -205,7 +266,7 @@ async def test_newer_fields_follow_their_objects(kv: kvclient.AsyncClient) -> No
     await kv.update("p", Profile, change)
     found = (await kv.get("p")).json()
     assert sorted(found.pop("tags"), key=str) == tags
-    assert found == {"payment": {"kind": "bank"}, "note": "private", "visits": 5, "twice": 10}
+    assert found == {"payment": {"kind": "bank"}, "note": "private!", "visits": 5, "twice": 10}
 
 
 @dataclass(slots=True)
