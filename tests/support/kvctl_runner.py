@@ -24,7 +24,7 @@ def parse(command: Any, arguments: list[str], parent: Any = None) -> None:
     """Parse the arguments without running the command, and raise the parser's errors."""
     context = typer.Context(command, parent=parent)
     if isinstance(command, Command):
-        arguments = command.escape_negative_numbers(arguments)
+        arguments = command.separate_arguments(arguments)
     if isinstance(command, GroupWithDefault):
         arguments = command.with_command(arguments)
     _, rest, _ = command.make_parser(context).parse_args(list(arguments))

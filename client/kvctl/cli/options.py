@@ -63,12 +63,20 @@ def timeout_option(help_text: str) -> Any:
     return _common_option("--timeout", "-t", min=0.001, metavar="SECONDS", help=help_text)
 
 
+def _not_empty(endpoints: str | None) -> str | None:
+    """Reject `-e "$UNSET"`, which would otherwise select another cluster."""
+    if endpoints is not None and not endpoints.strip():
+        raise typer.BadParameter("it is empty; write HOST:PORT, or omit the option.")
+    return endpoints
+
+
 EndpointsOption = Annotated[
     str | None,
     _common_option(
         "--endpoints",
         "-e",
         metavar="URL",
+        callback=_not_empty,
         help="The cluster, as HOST:PORT,... or kv://HOST:PORT,.../NAMESPACE. Default: KVCTL_ENDPOINTS, "
         "KVCLIENT_URL, the playground started last, or 127.0.0.1:7401.",
     ),
@@ -260,7 +268,7 @@ def merge(root: Context, options: dict[str, Any]) -> Context:
     elif options.get("base64_"):
         encoding = Encoding.BASE64
     return Context(
-        endpoints_option=options["endpoints"] or root.endpoints_option,
+        endpoints_option=options["endpoints"] or (None if options["directory"] else root.endpoints_option),
         directory=options["directory"] or root.directory,
         output=options.get("output") or root.output,
         timeout_option_s=options["timeout"] or root.timeout_option_s,

@@ -111,10 +111,11 @@ class Command(TyperCommand):
         return super().invoke(ctx)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        return super().parse_args(ctx, self.escape_negative_numbers(args))
+        return super().parse_args(ctx, self.separate_arguments(args))
 
-    def escape_negative_numbers(self, args: list[str]) -> list[str]:
-        """Move the positional arguments after `--` if one of them is a negative number."""
+    def separate_arguments(self, args: list[str]) -> list[str]:
+        """Move the positional arguments after `--` if one is a negative number or begins a command line."""
+        takes_command = any((parameter.metavar or "").startswith("-- ") for parameter in self.params)
         options_with_value = {
             name
             for parameter in self.params
@@ -129,6 +130,8 @@ class Command(TyperCommand):
                 break
             if not argument.startswith("-") or argument == "-" or _NEGATIVE_NUMBER.match(argument):
                 positional.append(argument)
+                if takes_command and len(positional) > 1:  # The options that follow belong to that command.
+                    return [*options, "--", *positional, *remaining]
                 continue
             options.append(argument)
             if _needs_next_argument(argument, options_with_value):

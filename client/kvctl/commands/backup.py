@@ -529,7 +529,7 @@ def log(
         from_ms = to_ms - DEFAULT_PERIOD_MS if since is None else optional_time_ms("--since", since) or 0
         cuts = [cut for cut in catalog.cuts if from_ms <= cut.time_ms <= to_ms]
         if not cuts:
-            period = f" between {time_text(max(0, from_ms))} and {time_text(to_ms)}" if catalog.cuts else ""
+            period = f" between {time_text(max(0, from_ms))} and {time_text(to_ms)}" if to_ms else ""
             message = f"{catalog.place} is no directory or prefix with a cut{period}"
             raise StorageError(
                 "NOT_FOUND", message, "check the path, or see kvctl backup verify for its period"

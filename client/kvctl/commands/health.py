@@ -13,7 +13,7 @@ from typing import Annotated
 import typer
 from typer._click.globals import get_current_context
 
-from kvctl.cli.errors import CliError, ExitCode, printable
+from kvctl.cli.errors import NO_ANSWER, CliError, ExitCode, printable
 from kvctl.cli.options import CLUSTER, OPTIONS, Context, app, command
 from kvctl.cli.output import Part, Result, spinner, verbatim
 from kvctl.cli.table import Table
@@ -66,10 +66,20 @@ def health(
         "nodes": report.nodes,
     }
     parts = format_health(report, steps)
+    if silent := [node["name"] for node in report.nodes if node.get("failure") == NO_ANSWER]:
+        parts.append(_how_to_revive(silent, context))
     if not report.problems and not wait:  # With --wait, the command is a step of a procedure.
         parts += [_command_line(reason, steps[reason]) for reason in STEPS_IF_HEALTHY]
     exit_code = ExitCode.UNAVAILABLE if report.problems else ExitCode.OK
     return Result(data, parts, exit_code, members=[node["name"] for node in report.nodes])
+
+
+def _how_to_revive(names: list[str], context: Context) -> Part:
+    if context.playground is None:
+        return f"if {names[0]} is down, run kvnode doctor on its host, and start its service"
+    return _command_line(
+        "to start a stopped node", _for_same_cluster(shlex.join(["kvctl", "cluster", "start", *names]))
+    )
 
 
 def _for_same_cluster(step: str) -> str:

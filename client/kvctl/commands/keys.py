@@ -190,6 +190,9 @@ def put(
             acks=acks,
             if_revision=if_revision,
         )
+    if value is None:
+        ending = ", including a final newline" if data.endswith(b"\n") else ""
+        note(f"the value is {count_text(len(data), 'byte')} from standard input{ending}")
     return _write_result(context, name, result)
 
 
@@ -359,8 +362,8 @@ def delete(
             raise usage("--acks and --if-revision apply to a single key", "run kvctl del for each key")
         with open_client(context) as client, _session(client, session) as target:
             deleted = target.delete_many([name, *others], consistency=consistency.value)
-        if len(keys) == 2 and deleted in (0, 1):  # In etcdctl, two keys are the ends of a range.
-            note("kvctl del deletes the named keys, and not the range between them; see --prefix")
+        if len(keys) == 2:  # In etcdctl, two keys are the ends of a range.
+            note("kvctl del deletes both named keys, and not the range between them; see --prefix")
         if not isinstance(deleted, int):
             summary = f"deleted  about {count_text(deleted.estimate, 'key')}"
             return Result({"deleted": deleted.estimate, "exact": False}, [summary])

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from kvctl.cli.completion import complete_daemon
-from kvctl.cli.errors import CliError, ExitCode
+from kvctl.cli.errors import CliError, ExitCode, usage
 from kvctl.cli.format import count_text, duration_text
 from kvctl.cli.format_status import failure_notes, leads_text, state_text, status_json
 from kvctl.cli.options import (
@@ -68,7 +68,17 @@ def open_playground(context: Context) -> Playground:
             "no playground found: none has been started, or it was deleted",
             hint="start one with kvctl cluster up, or specify its directory with --dir DIR",
         )
-    return Playground(directory)
+    playground = Playground(directory)
+    if (
+        context.endpoints_option
+        and not context.directory
+        and set(context.endpoints).isdisjoint(playground.endpoints)
+    ):
+        raise usage(
+            f"--endpoints does not name the playground in {_short_path(directory)}",
+            "select a playground with --dir DIR, or manage another cluster with kvctl node",
+        )
+    return playground
 
 
 def _only(playground: Playground, context: Context) -> Context:

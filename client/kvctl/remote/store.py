@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from kvctl.cli.errors import CliError, error_for_reason
 from kvctl.cli.options import Context
+from kvctl.cli.output import note
 
 if TYPE_CHECKING:
     from kvclient import Client, KvError
@@ -28,6 +30,11 @@ def open_client(context: Context, *, waits_for_cluster: bool = False) -> Iterato
     from kvctl.remote.connection_errors import CONNECTION_FAILURE_REASONS, unreachable_error
 
     uri = context.uri
+    if context.url_source == "KVCTL_ENDPOINTS" and os.environ.get("KVCLIENT_URL", "").strip() not in (
+        "",
+        context.url,
+    ):
+        note("KVCTL_ENDPOINTS overrides KVCLIENT_URL, so your application may see other keys and locks")
     try:
         client = kvclient.connect_sync(
             f"{context.url}?timeout={context.timeout_s}", credentials=uri.credentials

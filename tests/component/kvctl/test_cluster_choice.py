@@ -66,3 +66,26 @@ def test_credentials_of_the_url_reach_the_admin_channels(
     assert run("cert", "new", str(tmp_path / "c"), "n1=127.0.0.1:7401").code == 0
     Context(f"kv://db?credentials={tmp_path}/c/admin").admin().close()
     assert os.environ["KVCLIENT_CREDENTIALS"] == f"{tmp_path}/c/admin"
+
+
+@pytest.mark.parametrize("arguments", [("-e", "", "put", "k", "v"), ("put", "k", "v", "-e", " ")])
+def test_empty_endpoints_select_no_other_cluster(
+    run: Run, cluster: AdminCluster, arguments: tuple[str, ...]
+) -> None:
+    assert run(*arguments).code == 2
+    assert run("get", "k").code == 1
+
+
+def test_overridden_url_of_the_application_is_pointed_out(
+    run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KVCLIENT_URL", f"kv://{cluster.endpoints}/wiki")
+    assert "KVCTL_ENDPOINTS overrides KVCLIENT_URL" in run("put", "k", "v").err
+
+
+def test_playground_is_not_deleted_in_place_of_another_cluster(run: Run, tmp_path: Path) -> None:
+    directory = tmp_path / "playground"
+    Playground.create(directory, 1, 17401)
+    remember_playground(directory)
+    assert run("-e", "127.0.0.1:17501", "cluster", "down", "--purge").code == 2
+    assert directory.exists()

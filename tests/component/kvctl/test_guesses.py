@@ -140,11 +140,18 @@ def test_guess_that_parses_with_another_meaning_is_pointed_out(run: Run, cluster
     assert "not the range between them" in run("del", "a", "b").err
 
 
+@pytest.mark.parametrize("separator", [[], ["--"]])
+def test_options_of_a_locked_command_are_not_taken_for_the_lock(separator: list[str]) -> None:
+    lock = PROGRAM.get_command(None, "lock")
+    given = lock.make_context("lock", ["job", "-w", "1", *separator, "tail", "-n", "20", "--", "-f"]).params
+    assert (given["wait"], given["limit"], list(given["argv"])) == (1, 1, ["tail", "-n", "20", "--", "-f"])
+
+
 def test_put_without_a_value_stores_the_exact_bytes_of_a_pipe(
     run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"hi\r\n")))
-    assert run("put", "a").code == 0
+    assert "4 bytes from standard input, including a final newline" in run("put", "a").err
     assert run("get", "a", "-o", "json").json["value"] == "hi\r\n"
 
 
