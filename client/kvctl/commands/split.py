@@ -134,7 +134,7 @@ def _plan(status: cluster_pb2.SplitStatusResponse, target: int) -> list[Part]:
 def _estimate_text(status: cluster_pb2.SplitStatusResponse) -> str:
     return (
         f"The split takes about {duration_text(round(estimate_s(status)))}. This is a rough estimate, "
-        "which depends on the machines and their load.\n"
+        "and busy nodes take several times as long.\n"
         "Requests are served meanwhile, and writes wait briefly at the end."
     )
 
