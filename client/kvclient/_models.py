@@ -402,7 +402,8 @@ def _follow_copies(
     """
     missing = [part for part in source.objects if id(part) not in objects and part is not source.value]
     new_ids = set(map(id, new))
-    removed, added = [], set()
+    removed: list[Any] = []
+    added: set[type] = set()
     for equal in _equal_groups([*missing, *new]):
         originals = [part for part in equal if id(part) not in new_ids]
         copies = equal[len(originals) :]

@@ -17,7 +17,10 @@ import pytest
 from tests.support.doc_examples import Example, examples_of
 from tests.support.source_files import ROOT
 
-PAGES = [ROOT / "README.md", ROOT / "client" / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+REFERENCE = ROOT / "docs" / "reference"
+"""These generated pages have signatures and fragments of docstrings, which are not programs."""
+GUIDES = sorted(page for page in (ROOT / "docs").rglob("*.md") if REFERENCE not in page.parents)
+PAGES = [ROOT / "README.md", ROOT / "client" / "README.md", *GUIDES]
 EXAMPLES = [example for page in PAGES for example in examples_of(page)]
 USES = Path(__file__).with_name("typed_uses.py")
 INSIDE = "import asyncio, kvclient\nasync def block(kv: kvclient.AsyncClient) -> None:\n"
