@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import shutil
 import sys
 from pathlib import Path
@@ -20,11 +21,17 @@ COMMANDS = {
     "uv tool install .",
     "pip install ./client",
     'pip install "./client[cli]"',
+    'pip install "./client[pydantic]"',
     "pip install dist/kvnode-*manylinux*.whl",
     "pip install dist/kvnode_client-*-py3-none-any.whl",
 }
 """The install commands that this module and test_dist.py run."""
-FROM_PYPI = ("pip install uvloop", "pip install hdrhistogram", "pip install obstore pyrage")
+FROM_PYPI = (
+    "pip install uvloop",
+    "pip install hdrhistogram",
+    "pip install obstore pyrage",
+    "pip install pydantic",
+)
 """The commands that install optional packages of other projects."""
 NO_COMPILER = "export CC=/bin/false"
 WHERE_IS_KVWIRE = "python -I -c 'import kvwire.core.frames as module; print(module.__file__)'"
@@ -64,6 +71,17 @@ def test_one_command_installs_both_programs_without_a_compiler(
 def test_sdk_installs_without_a_compiler_and_its_extra_adds_kvctl(clone: Path, shell: Shell) -> None:
     assert shell.run(f"{NO_COMPILER}; pip install ./client; {WHERE_IS_KVWIRE}", clone).endswith(".py\n")
     shell.run(f'{NO_COMPILER}; pip install "./client[cli]"; kvctl cluster --help', clone)
+
+
+def test_typed_values_need_only_their_extra(clone: Path, shell: Shell) -> None:
+    program = (
+        "import dataclasses; Point = dataclasses.make_dataclass('Point', [('x', int)]); "
+        "from kvclient.types import Value; found = dict.fromkeys(Value.__dataclass_fields__); "
+        "print(Value(**found | {'value': b'{\"x\": 1}'}).json(Point))"
+    )
+    decode = f"python -I -c {shlex.quote(program)}"
+    assert "need pydantic" in shell.run(f"pip install ./client; {decode}", clone, exit_code=1)
+    assert shell.run(f'pip install "./client[pydantic]"; {decode}', clone).endswith("Point(x=1)\n")
 
 
 def test_second_build_in_a_clone_leaves_out_deleted_modules(clone: Path, tmp_path: Path) -> None:

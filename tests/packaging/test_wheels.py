@@ -127,11 +127,12 @@ def test_imports_of_each_package_are_declared_as_requirements(
     """No package may rely on a transitive dependency."""
     providers = importlib.metadata.packages_distributions()
     declared = {Requirement(text).name for text in wheels.requirements(*distributions)}.union(wheels.PROJECTS)
-    with_backup = {Requirement(text).name for text in wheels.requirements("kvnode-client[backup]")}
+    # These modules import the packages of an extra only when a feature needs them.
+    extras = {"backup_encryption.py": "backup", "backup_storage.py": "backup", "_models.py": "pydantic"}
     missing = set()
     for file in python_files(*packages):
-        # These modules import the packages of the extra only when a command needs them.
-        is_optional = file.name in ("backup_encryption.py", "backup_storage.py")
+        optional = wheels.requirements(f"kvnode-client[{extras[file.name]}]") if file.name in extras else []
+        allowed = declared | {Requirement(text).name for text in optional}
         if file.name == "otlp_json.py":
             continue  # This module is for applications that install OpenTelemetry's SDK. See docs/sdk.md.
         if file.match("kvcommon/certificates.py") or file.match("kvcommon/otel_sdk.py"):
@@ -144,7 +145,7 @@ def test_imports_of_each_package_are_declared_as_requirements(
             if module.startswith("typing_extensions."):
                 continue  # Only type checkers import this package, and they include it.
             found = _providers(module, providers)
-            if found and not found & declared and not (is_optional and found & with_backup):
+            if found and not found & allowed:
                 missing.add(f"{file.relative_to(ROOT)} imports {module} of {' or '.join(sorted(found))}")
     assert not missing, "\n".join(sorted(missing))
 
