@@ -94,7 +94,7 @@ MAY_CALL = {
         "admin",
         "n2",
     },
-    "Cluster.Compact": {"operator", "admin", "n2"},
+    "Cluster.Compact Cluster.SplitStatus": {"operator", "admin", "n2"},
     "Fault.AdvanceLeaseTime Keyspaces.ChangeKeyspace": {"admin"},
     "Cluster.Quarantined Cluster.DiscardQuarantined": {"admin"},
     "Keyspaces.Keyspace Keyspaces.KeepAlive": {"auditor", "admin", "n2"},
