@@ -33,8 +33,8 @@ MUTANTS = (
         "A retry that reaches a new shard is executed again (YugabyteDB issue 14005).",
         "counters",
         ROWS,
-        "elif kind in _KEPT_BY_PARENT:",
-        'elif kind in _KEPT_BY_PARENT or kind == b"c":',
+        "return parent.clients.newest_rows(rules.SPLIT_CLIENT_SESSIONS_SIZE_BYTES_MAX // shards_after)",
+        "return []",
     ),
     _mutant(
         "split-frozen-node-takes-eventual-writes",
