@@ -21,26 +21,28 @@ from kvnode.errors import (
     OutcomeUnknown,
     Overloaded,
     StaleShardMap,
+    Unavailable,
     split_in_progress,
 )
 from kvnode.leases.lessor import Lessor
-from kvnode.observability.stages import REPLY, SHARD_READS, WAL_QUEUE
+from kvnode.observability.stages import LOCK_WAIT, REPLY, SHARD_READS, WAL_QUEUE
 from kvnode.protocol.placement.split import children_of
 from kvnode.routing.coroutines import propose, result_of
 from kvnode.routing.operation import FindLeader, Services
 from kvnode.runtime.request_context import RequestContext
-from kvnode.runtime.timeouts import wait_for_outcome
+from kvnode.runtime.timeouts import wait_for_change, wait_for_outcome
 from kvnode.shard.apply_result import Expired, Granted
 from kvnode.shard.budget import read_cost
 from kvnode.shard.replica import Replica
 from kvnode.shard.row_layout import DATA
+from kvnode.shard.waiters import ShardWaiters
 from kvnode.space.accounting import Space
-from kvnode.types import STRONG, Seconds, Shard
+from kvnode.types import STRONG, Seconds, Shard, Txn
 
 KEYS_LISTED = 4
 SORTED_PER_UNIT = 10
 """Sorting this many lease ids takes about as long as reading one row."""
-FLUSH_POLL_INTERVAL: Seconds = 0.05
+POLL_INTERVAL: Seconds = 0.05
 Request = TypeVar("Request", bound=LibraryMessage)
 T = TypeVar("T")
 Serve = Callable[[Replica, Request, RequestContext], Awaitable[T]]
@@ -286,11 +288,48 @@ class LeaseRouter:
         try:
             while outcome.is_full:
                 outcome = await self._revoke_once(replica, command, context)
+            await self._delete_locked_keys(replica, request.lease, command, context)
         except KvnodeError as error:
             raise OutcomeUnknown(
                 f"lease {request.lease} was revoked, but its keys are still being deleted: {error}"
             ) from error
         return kv_pb2.RevokeResponse(found=found, served=self.local.served(replica, STRONG))
+
+    async def _delete_locked_keys(
+        self, replica: Replica, lease: int, command: Command, context: RequestContext
+    ) -> None:
+        """Wait until the keys that the revocation had to skip are deleted (invariant 19).
+
+        A transaction is acknowledged before it writes its keys and releases its locks, so even the caller's
+        own last one may still lock a key of the lease, or add one. No later transaction can add one.
+        """
+        earlier = list(replica.machine.transactions.prepared)
+        attaching = replica.machine.transactions.attaching_to(lease)
+
+        def are_resolved(transactions: list[Txn]) -> bool:
+            return not any(txn in replica.machine.transactions.prepared for txn in transactions)
+
+        def are_deleted() -> bool:
+            return lease not in replica.machine.expiry.leases.ending and are_resolved(attaching)
+
+        await self._wait_for_locks(replica, lambda: are_deleted() or are_resolved(earlier), context)
+        if not are_deleted():
+            await self._revoke_once(replica, command, context)  # This is faster than the lessor's next tick.
+            await self._wait_for_locks(replica, are_deleted, context)
+
+    async def _wait_for_locks(
+        self, replica: Replica, are_released: Callable[[], bool], context: RequestContext
+    ) -> None:
+        """Wait until the condition holds. Raise `Unavailable` shortly before the deadline."""
+        loop = self.local.driver.loop
+        until = context.deadline - POLL_INTERVAL
+        while not are_released():
+            if loop.time() >= until:
+                raise Unavailable("a transaction has locked one of them; try again", shard=replica.shard)
+            context.timeline.enter(LOCK_WAIT)
+            with context.long_wait:
+                await wait_for_change(loop.create_future(), until, [replica.waiters], ShardWaiters.for_change)
+            context.timeline.enter(REPLY)
 
     async def _revoke_once(self, replica: Replica, command: Command, context: RequestContext) -> Expired:
         await self._wait_for_flush(context)
@@ -304,11 +343,11 @@ class LeaseRouter:
         Raise `Overloaded` shortly before the deadline.
         """
         while self.space.is_flush_behind():
-            if self.local.driver.time() + FLUSH_POLL_INTERVAL >= context.deadline:
+            if self.local.driver.time() + POLL_INTERVAL >= context.deadline:
                 raise Overloaded(
                     f"{self.router.me} is low on space and must flush before it can revoke a lease; try again"
                 )
-            await asyncio.sleep(FLUSH_POLL_INTERVAL)
+            await asyncio.sleep(POLL_INTERVAL)
 
     async def leases(self, request: kv_pb2.LeasesRequest, context: RequestContext) -> kv_pb2.LeasesResponse:
         """List one page of leases, with a strong read of each shard."""

@@ -180,6 +180,17 @@ class TransactionTable:
         """Return the prepared transaction that has the client's request id, if there is one."""
         return self._requests.get((request.owner, request.session, request.sequence))
 
+    def attaching_to(self, lease: int) -> list[Txn]:
+        """Return the prepared transactions that may put a key with this lease."""
+        return [
+            txn
+            for txn, prepared in self.prepared.items()
+            if any(
+                operation.put is not None and operation.put.lease == lease
+                for operation in prepared.part.then + prepared.part.otherwise
+            )
+        ]
+
     def decided_up_to(self, applied: Index) -> Index:
         """Return the index up to which all votes are resolved, given that of the last applied entry."""
         for oldest in self.prepared.values():

@@ -12,6 +12,8 @@ from kvclient import AsyncClient, Get, Increment, Key, LeaseExpired, Put, errors
 from kvcommon.hashing import shard_of
 from kvnode import limits, rules
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.directed.decisions import withhold_decisions
+from tests.sim.workloads.txn import spread
 
 
 @on_simulated_cluster(shards=3)
@@ -179,3 +181,38 @@ async def test_key_expires_although_transactions_keep_reading_it(
     await asyncio.gather(
         *(read(number) for number in range(40) if shard_of(b"o%d" % number, 2) != shard_of(b"k", 2))
     )
+
+
+@pytest.mark.parametrize("step", ["create", "overwrite", "compare"])
+@on_simulated_cluster(shards=3)
+async def test_keys_are_gone_when_a_revocation_right_after_a_transaction_returns(
+    cluster: SimulatedCluster, kv: AsyncClient, step: str
+) -> None:
+    """A transaction across shards is acknowledged before it writes its keys and releases its locks."""
+    keys = spread(b"k", 3, 3)
+    async with kv.lease(60) as lease:
+        if step != "create":
+            await asyncio.gather(*(kv.put(key, "v", lease=lease) for key in keys))
+        withhold_decisions(cluster)
+        if step == "compare":
+            await kv.txn().if_(*(Key(key).exists() for key in keys)).then(Put("done", "")).commit()
+        else:
+            await kv.txn().then(*(Put(key, "v", lease=lease) for key in keys)).commit()
+    assert await kv.count(prefix="k") == 0
+
+
+@on_simulated_cluster(shards=3)
+async def test_revocation_does_not_report_success_while_a_transaction_may_still_write_a_key(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    keys = spread(b"k", 3, 3)
+    lease = kv.lease(60)
+    unrelated = await kv.lease(60).id_for(keys[1])
+    puts = [Put(key, "v", lease=lease) for key in keys]
+    withhold_decisions(cluster)
+    await kv.txn().then(*puts).commit()
+    assert await kv.revoke_lease(unrelated, timeout=0.2)
+    with pytest.raises(errors.TransientError):
+        await kv.revoke_lease(await lease.id_for(keys[1]), timeout=0.2)
+    await lease.revoke()
+    assert await kv.count(prefix="k") == 0
