@@ -17,12 +17,14 @@ Times only label the cuts. `backup_merge` checks the names against the contents 
 
 from __future__ import annotations
 
+import json
+import math
 import os
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from itertools import takewhile
+from itertools import zip_longest
 from typing import NamedTuple
 
 from kvapi.v1.backup_pb2 import BackupHeader
@@ -33,6 +35,8 @@ from kvcommon.times import time_text
 CUT_AGE_MS_MAX = 15_000
 """A cut of a continuous backup stands for this much time after it. A later time lies in a gap."""
 BASE = "base"
+POSITION = "position.json"
+"""Names the last stored cut. It reveals the loss of the last files, and a restarted writer continues there."""
 _TIME_FORMAT = "%Y%m%dT%H%M%S.%fZ"
 _TIME = r"(?P<time>\d{8}T\d{6}\.\d{3}Z)"
 _FOLDER = re.compile(rf"{_TIME}_(?P<origin>.+_[0-9a-f]{{16}})_(?P<number>\d+)_[0-9a-f]{{8}}")
@@ -116,23 +120,49 @@ def folders_of(storage: Storage) -> list[Folder]:
     )
 
 
-def prune(storage: Storage, origin: str, before_ms: int) -> list[str]:
-    """Delete the folders that no cut from `before_ms` on needs, and return their paths.
+def prune(storage: Storage, origin: str, keep_ms: int) -> list[str]:
+    """Delete the folders that the cuts of the last `keep_ms` do not need, and return their paths.
 
-    A folder is deleted only if a later base of the same generation is verified, and if that base and all cuts
-    before it precede the time. One base with a wrong time therefore deletes nothing.
+    The period counts back from the newest cut, and only the time that cuts stand for. Neither a gap nor a
+    clock that jumps therefore deletes a cut early. The newest verified base is always kept.
     """
     own = [folder for folder in folders_of(storage) if folder.origin == origin]
-    count = 0
-    for at, folder in enumerate(takewhile(lambda folder: folder.time_ms <= before_ms, own)):
+    covered_ms = 0
+    next_ms = 0
+    while own:
+        folder = own.pop()
         names = storage.folder(folder.name).names()
-        count = at if _verified_base(names) else count
-        if any(_time_ms(found["time"]) > before_ms for found in map(_DELTA.fullmatch, names) if found):
+        deltas = sorted(filter(None, map(_DELTA.fullmatch, names)), key=lambda found: -int(found["number"]))
+        for time_ms in [*(_time_ms(found["time"]) for found in deltas), folder.time_ms]:
+            covered_ms += min(max(0, next_ms - time_ms), CUT_AGE_MS_MAX)
+            next_ms = time_ms
+        if covered_ms >= keep_ms and _verified_base(names):
             break
-    for folder in own[:count]:
+    for folder in own:
         storage.folder(folder.name).delete(BASE + VERIFIED)
         storage.delete_folder(folder.name)
-    return [storage.path_of(folder.name) for folder in own[:count]]
+    return [storage.path_of(folder.name) for folder in own]
+
+
+def read_small(storage: Storage, name: str) -> bytes:
+    """Return the content of a small entry, which is empty if the entry does not exist."""
+    try:
+        return b"".join(storage.read(name))
+    except FileNotFoundError:
+        return b""
+    except StorageError as error:
+        if error.reason != "NOT_FOUND":
+            raise
+        return b""
+
+
+def _last_stored(storage: Storage) -> dict[str, int]:
+    """Return the number of the last cut that the writer has stored, by its origin."""
+    try:
+        position = json.loads(read_small(storage, POSITION))
+        return {position["origin"]: int(position["number"])}
+    except (ValueError, TypeError, KeyError):
+        return {}
 
 
 def _verified_base(names: set[str]) -> str:
@@ -155,16 +185,19 @@ class Catalog:
             self.cuts = [Cut(storage, name)]
             return
         self.cuts = [Cut(storage, *backup) for backup in BackupSeries(storage).verified()]
+        # The position is read first, so that a running writer has stored its cut before the listing.
+        stored = _last_stored(storage)
         folders = folders_of(storage)
         for origin in dict.fromkeys(folder.origin for folder in folders):
-            self.cuts += self._linked(storage, [folder for folder in folders if folder.origin == origin])
+            own = [folder for folder in folders if folder.origin == origin]
+            self.cuts += self._linked(storage, own, stored.get(origin, 0))
 
     @classmethod
     def of(cls, source: str) -> Catalog:
         """Return the catalog of a path or URL."""
         return cls(*locate(source))
 
-    def _linked(self, storage: Storage, folders: list[Folder]) -> Iterator[Cut]:
+    def _linked(self, storage: Storage, folders: list[Folder], last_stored: int) -> list[Cut]:
         origin = folders[0].origin
         files: list[tuple[Cut, int]] = []
         """Each base with 0, and each delta with the number of the cut that it follows."""
@@ -186,14 +219,14 @@ class Catalog:
         files.sort(key=lambda file: (file[0].number, file[0].time_ms))
         self.last_numbers[origin] = max(folders[-1].number, files[-1][0].number if files else 0)
         known = unfinished | {cut.number for cut, since in files if since != cut.number}
-        last: Cut | None = None
+        cuts: list[Cut] = []
         for cut, since in files:
+            last = cuts[-1] if cuts else None
             if not since or (last is not None and since <= last.number):
                 cut.previous = last if since else None
                 if cut.previous is not None:
                     cut.previous.missing = ""  # This delta has the changes of the missing file too.
-                last = cut
-                yield cut
+                cuts.append(cut)
             elif last is not None and since not in known and not last.missing:
                 is_base = since == cut.number
                 last.missing = (
@@ -201,6 +234,13 @@ class Catalog:
                     if is_base
                     else (f"the file with the number {since} is missing before {cut.path}")
                 )
+        lost = ({since for _, since in files} | {last_stored}) - known
+        for last, after in zip_longest(cuts, cuts[1:]):
+            if not last.missing and (after is None or after.previous is None):
+                end = math.inf if after is None else after.number
+                if numbers := [number for number in lost if last.number < number < end]:
+                    last.missing = f"the file with the number {min(numbers)} is missing after {last.path}"
+        return cuts
 
     def gaps(self) -> Iterator[tuple[Cut, Cut]]:
         """Yield the cuts on both sides of each gap in a continuous backup."""

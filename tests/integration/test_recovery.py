@@ -17,11 +17,10 @@ import pytest
 
 import kvclient
 from kvapi.v1.backup_pb2 import BackupChunk
-from kvcommon.backup_catalog import Catalog
+from kvcommon.backup_catalog import POSITION, Catalog
 from kvcommon.backup_merge import temporary_database
 from kvcommon.times import time_text
 from kvctl.playground.cluster import Playground
-from kvctl.recovery import follower
 from kvctl.recovery.comparison import Comparison
 from tests.integration.test_interrupted_commands import TIMEOUT_S, started
 from tests.support import harness
@@ -225,13 +224,30 @@ def test_deleted_files_lead_to_a_new_base(
     assert command(f"backup keys {tmp_path}").out == "k\n"
 
 
+def test_missing_last_delta_is_an_error_until_a_new_base_is_taken(
+    cluster: Playground, kv: kvclient.Client, command: Run, tmp_path: Path
+) -> None:
+    with following(cluster, tmp_path) as backup:
+        earlier = backup.cut()
+        kv.put("k", "v")
+        backup.cut()
+    for cut in Catalog.of(str(tmp_path)).cuts:
+        if time_text(cut.time_ms) > earlier:
+            Path(cut.path).unlink()
+    assert "the newest cut cannot be restored" in command(f"backup keys {tmp_path}", 1).err
+    assert command(f"backup keys {tmp_path} --at {earlier}").out == ""
+    with following(cluster, tmp_path) as backup:
+        backup.cut()
+    assert command(f"backup keys {tmp_path}").out == "k\n"
+
+
 def test_full_disk_loses_no_change_and_a_shorter_retention_frees_it(
     cluster: Playground, kv: kvclient.Client, command: Run
 ) -> None:
     kv.put("large", os.urandom(200_000))
     with harness.small_file_system(4 * 1024 * 1024) as directory:
         for _ in range(2):
-            (directory / follower.POSITION).unlink(missing_ok=True)
+            (directory / POSITION).unlink(missing_ok=True)
             with following(cluster, directory) as backup:
                 backup.cut()
         with following(cluster, directory) as backup:
@@ -302,6 +318,28 @@ def test_plan_is_applied_once_lists_conflicts_and_is_reversed(kv: kvclient.Clien
     assert contents(kv) == {"order/1": "newer", "order/2": "paid", "order/4": "newer"}
     assert command("restore show --state conflict").out.count("\n") == 2
     assert command("restore apply -o json", 3).json["written"] == 196
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_key_that_is_created_and_deleted_while_the_plan_waits_is_a_conflict_or_a_warning(
+    command: Run, monkeypatch: pytest.MonkeyPatch, is_restarted: bool
+) -> None:
+    with start_cluster(1, shards=2) as cluster, harness.connect_sync(cluster) as kv:
+        monkeypatch.setenv("KVCTL_ENDPOINTS", cluster.endpoints[0])
+        kv.put_many(orders(3))
+        command("backup file")
+        kv.delete_prefix("order/")
+        command("restore plan file --prefix order/")
+        kv.put("order/1", "cancelled")
+        kv.delete("order/1")
+        if is_restarted:
+            cluster.stop("n1")
+            cluster.start("n1")
+            assert "may have come back" in command("restore apply").out
+            assert contents(kv) == orders(3)
+        else:
+            assert "deleted again since" in command("restore apply", 3).out
+            assert contents(kv) == {"order/0": "paid", "order/2": "paid"}
 
 
 @pytest.mark.parametrize("has_committed", [False, True])

@@ -121,11 +121,9 @@ def plan_(
                 f"neither the backup nor the cluster has a keyspace {keyspace}", "see kvctl etcd list"
             )
         changes = comparison.changes(len(live.cut), now_ms, until_ms, delete)
-        write_plan(
-            file,
-            Subject(live.cluster_id, live.generation, path, header.taken_ms, comparison.live_keyspaces),
-            changes,
-        )
+        keyspaces = comparison.live_keyspaces
+        subject = Subject(live.cluster_id, live.generation, path, header.taken_ms, keyspaces, list(live.cut))
+        write_plan(file, subject, changes)
     remarks = list(_remarks(until is not None, deletes, live.pending_eventual, topology))
     with open_plan(file) as plan:
         later = None if until is None else time_text(later_ms) if later_ms else "now"
@@ -332,6 +330,7 @@ def apply_(
     from kvctl.remote.store import open_client
 
     states = TO_REVERSE if reverse else TO_APPLY
+    remarks: list[str] = []
     with open_plan(file) as plan:
         _check_namespace(context, plan, file)
         _check_cluster(context, plan.subject, file)
@@ -341,7 +340,9 @@ def apply_(
                 open_client(context.without_namespace()) as client,
                 track_progress("Restoring", "key", context.as_json, is_logged=True) as progress,
             ):
-                written = apply(plan, client, states, lambda done: progress.advance_to(done, total))
+                may_create = not reverse and plan.counts()[State.PLANNED]
+                deleted = _deleted_since(context, plan.subject, remarks.append) if may_create else ()
+                written = apply(plan, client, states, deleted, lambda done: progress.advance_to(done, total))
         except CliError as failure:
             advice = "" if failure.code is ExitCode.OUTCOME_UNKNOWN else failure.hint
             failure.hint = "; ".join(filter(None, (advice, "repeat the command to continue")))
@@ -361,10 +362,28 @@ def apply_(
         (counts[State.KEPT], "kept as planned"),
     )
     parts.append("; ".join([summary, *(f"{count:,} {text}" for count, text in others if count)]))
+    parts += remarks
     if counts[State.RESTORED] and not reverse:
         parts.append(verbatim(f"To undo this, run: kvctl restore apply {shlex.quote(str(file))} --reverse"))
-    data = {"written": written, **{state.value: counts[state] for state in State}}
+    data = {"written": written, **{state.value: counts[state] for state in State}, "remarks": remarks}
     return Result(data, parts, ExitCode.COMPARE_FAILED if has_failed else ExitCode.OK)
+
+
+def _deleted_since(context: Context, subject: Subject, warn: Callable[[str], None]) -> Iterator[bytes]:
+    """Yield the keys that have been deleted since the plan was made, as far as the leaders know them."""
+    from kvapi.v1.backup_pb2 import BeginBackupRequest
+    from kvctl.remote.backup_stream import BackupStream
+
+    request = BeginBackupRequest(continuous=True, since=subject.cut, since_generation=subject.generation)
+    try:
+        with BackupStream(context, request) as stream:
+            for chunk in stream:
+                yield from chunk.deleted_keys
+    except CliError as failure:
+        warn(
+            "Warning: keys that were deleted again since the plan was made may have come back, "
+            f"because the cluster could not list them: {failure.message}"
+        )
 
 
 def _check_namespace(context: Context, plan: PlanFile, file: Path) -> None:

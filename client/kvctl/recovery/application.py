@@ -2,7 +2,7 @@
 
 Invariant 44: every write is conditional on the revision that the plan last saw, so it never overwrites a
 later one. The plan records each transaction before it is sent and after it has committed, so a repeated
-command writes no key twice.
+command writes no key twice. A missing key has no revision, so the caller lists the deletions since the plan.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ TRANSACTION_KEYS_MAX = 64
 TRANSACTION_SIZE_BYTES_MAX = 3 * 1024 * 1024
 TTL_S_MIN = 0.1
 CHANGED_SINCE_RESTORE = "it has changed since it was restored"
+DELETED_SINCE_PLAN = "it has been deleted again since the plan was made"
 TO_APPLY = (State.PLANNED, State.REVERSED)
 TO_REVERSE = (State.RESTORED,)
 
@@ -42,11 +43,20 @@ def is_atomic(plan: PlanFile, states: tuple[State, ...]) -> bool:
 
 
 def apply(
-    plan: PlanFile, client: Client, states: tuple[State, ...], on_progress: Callable[[int], None]
+    plan: PlanFile,
+    client: Client,
+    states: tuple[State, ...],
+    deleted: Iterable[bytes],
+    on_progress: Callable[[int], None],
 ) -> int:
-    """Write the keys with these states, and return how many were written. Raises the errors of the SDK."""
+    """Write the keys with these states, and return how many were written. Raises the errors of the SDK.
+
+    `deleted` yields the keys that have been deleted since the plan was made. They are not created.
+    """
     try:
         plan.save(_after_interruption(client, plan.in_flight()))
+        for change in filter(None, map(plan.creating, deleted)):
+            plan.save([change._replace(state=State.CONFLICT, reason=DELETED_SINCE_PLAN)])
         written = 0
         done = 0
         last: Change | None = None

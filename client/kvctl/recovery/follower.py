@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader, BeginBackupRequest, RecordBackupRequest
 from kvcommon import backup_catalog
-from kvcommon.backup_catalog import BASE, CUT_AGE_MS_MAX, Catalog
+from kvcommon.backup_catalog import BASE, CUT_AGE_MS_MAX, POSITION, Catalog, read_small
 from kvcommon.backup_encryption import Encryption
 from kvcommon.backup_format import InvalidBackup, encode_backup
 from kvcommon.backup_series import VERIFIED, mark_verified, open_backup, origin_of
@@ -35,8 +35,6 @@ from kvctl.cli.errors import CliError, ExitCode
 from kvctl.cli.format import count_text, duration_text, size_text
 from kvctl.remote.backup_stream import BackupStream
 
-POSITION = "position.json"
-"""The last stored cut, from which a restarted process continues. It cannot decrypt the files themselves."""
 WRITER = "writer"
 """A random name of the process that has started last."""
 NUMBERS_SKIPPED = 1_000_000
@@ -136,6 +134,8 @@ class Follower:
         self._next_delta = _Backoff(DELTA_RETRY_S_MAX)
         self._report_at = 0.0
         self._has_stored = False
+        self._stored_at = time.monotonic()
+        """When the last file was stored, or else when this process started."""
         self._warning = ""
         self._is_stopping = threading.Event()
 
@@ -207,7 +207,7 @@ class Follower:
 
     def _stored_position(self) -> _Position | None:
         try:
-            return _Position(**json.loads(_read(self.storage, POSITION)))
+            return _Position(**json.loads(read_small(self.storage, POSITION)))
         except (ValueError, TypeError):
             return None
 
@@ -218,7 +218,7 @@ class Follower:
         """Take a cut, unless a later process has claimed the backup, which a bucket cannot prevent."""
         stream = self.begin(request)
         try:
-            if _read(self.storage, WRITER) not in (b"", self._writer):
+            if read_small(self.storage, WRITER) not in (b"", self._writer):
                 message = f"another process now writes the continuous backup in {self.storage.path_of('')}"
                 raise StorageError("IN_USE", message, "run only one, or give each its own prefix")
         except BaseException:
@@ -297,7 +297,9 @@ class Follower:
 
     def _maybe_prune(self, pool: ThreadPoolExecutor, origin: str) -> None:
         if self.keep_ms is not None and self._pruning is None:
-            self._pruning = pool.submit(backup_catalog.prune, self.storage, origin, _now_ms() - self.keep_ms)
+            # The time since the last cut counts, so that a full disk frees itself.
+            keep_ms = self.keep_ms - int((time.monotonic() - self._stored_at) * 1000)
+            self._pruning = pool.submit(backup_catalog.prune, self.storage, origin, keep_ms)
 
     def _on_pruned(self) -> Iterator[Event]:
         pruning = self._pruning
@@ -339,7 +341,7 @@ class Follower:
         position.deltas_size_bytes += stored.size_bytes
         yield stored.event("delta", f"verified {stored.path}")
         is_report_due = time.monotonic() >= self._report_at
-        if self._is_restorable and is_report_due and not _read(self._base_folder, BASE + VERIFIED):
+        if self._is_restorable and is_report_due and not read_small(self._base_folder, BASE + VERIFIED):
             yield self._lose_position(f"the base in {self._base_folder.path_of('')} has been deleted")
         elif self._is_restorable:
             yield from self._on_restorable(stored)
@@ -386,6 +388,7 @@ class Follower:
             with open_backup(stored.path, written, [encryption.identity] if encryption else []) as file:
                 deque(file, maxlen=0)
                 stored.size_bytes = file.size_bytes
+        self._stored_at = time.monotonic()
 
     def _counted(self, chunks: Iterable[BackupChunk], stored: _Stored) -> Iterator[BackupChunk]:
         for chunk in chunks:
@@ -394,18 +397,6 @@ class Follower:
             stored.puts += len(chunk.keys)
             stored.deletes += len(chunk.deleted_keys)
             yield chunk
-
-
-def _read(storage: Storage, name: str) -> bytes:
-    """Return the content of a small entry, which is empty if the entry does not exist."""
-    try:
-        return b"".join(storage.read(name))
-    except FileNotFoundError:
-        return b""
-    except StorageError as error:
-        if error.reason != "NOT_FOUND":
-            raise
-        return b""
 
 
 def _now_ms() -> int:

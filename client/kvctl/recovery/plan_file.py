@@ -69,6 +69,8 @@ class Subject:
     taken_ms: int
     keyspaces: list[str]
     """The keyspaces with the plan's prefix that existed then."""
+    cut: list[int]
+    """The index of each shard at which the plan has read the cluster."""
 
 
 class PlanFile:
@@ -102,6 +104,12 @@ class PlanFile:
         position = (last.shard, last.key) if last is not None else (-1, b"")
         with closing(self._database.execute(query, (*position, *states))) as rows:
             yield from map(Change._make, rows)
+
+    def creating(self, key: bytes) -> Change | None:
+        """Return the key if the plan has yet to create it."""
+        query = "SELECT * FROM changes WHERE key = ? AND state = ? AND revision = 0"
+        row = self._database.execute(query, (key, State.PLANNED)).fetchone()
+        return None if row is None else Change._make(row)
 
     def in_flight(self) -> list[Change]:
         """Return the keys of the transaction during which the plan was interrupted."""

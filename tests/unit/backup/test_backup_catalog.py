@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from pathlib import Path
 
 import pytest
 
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
-from kvcommon.backup_catalog import BASE, Catalog, base_name, delta_name, folder_name, prune
+from kvcommon.backup_catalog import BASE, POSITION, Catalog, base_name, delta_name, folder_name, prune
 from kvcommon.backup_format import InvalidBackup, encode_backup
 from kvcommon.backup_merge import open_source
 from kvcommon.backup_series import BackupSeries, mark_verified, origin_of
@@ -114,6 +115,27 @@ def test_missing_delta_is_never_bridged(backup: Backup) -> None:
     assert (backup.restored(5), backup.restored(None)) == (2, 5)
 
 
+@pytest.mark.parametrize("count", [1, 3])
+def test_missing_last_deltas_are_reported(backup: Backup, count: int) -> None:
+    backup.storage.write(POSITION, [json.dumps({"origin": backup.origin, "number": 4}).encode()])
+    assert backup.restored() == 4
+    for number in range(5 - count, 5):
+        backup.paths[number].unlink()
+    for seconds in (15, None):
+        with pytest.raises(StorageError, match="number 4 is missing"):
+            backup.restored(seconds)
+    assert backup.restored(15 - 5 * count) == 4 - count
+
+
+def test_missing_delta_before_a_base_is_reported(backup: Backup) -> None:
+    backup.base(16)
+    backup.delta(20, since=4)
+    backup.paths[4].unlink()
+    with pytest.raises(StorageError, match="number 4 is missing"):
+        backup.restored(15)
+    assert (backup.restored(10), backup.restored()) == (3, 6)
+
+
 def test_deltas_after_an_unfinished_base_count_only_if_they_continue_the_earlier_cuts(backup: Backup) -> None:
     backup.base(16, is_verified=False)
     backup.delta(20, since=4)
@@ -178,9 +200,9 @@ def test_retention_keeps_every_cut_of_its_period_and_other_generations(
     backup.base(20, is_verified=False)
     backup.delta(25, since=4)
     backup.base(30)
-    assert prune(backup.storage, backup.origin, at(29)) == []
+    assert prune(backup.storage, backup.origin, 1) == []
     assert backup.restored(29) == 6
-    assert len(prune(backup.storage, backup.origin, at(30))) == 2
+    assert len(prune(backup.storage, backup.origin, 0)) == 2
     assert (len(backup.storage.folders()), backup.restored(30)) == (2, 7)
 
 
@@ -203,5 +225,16 @@ def test_single_backup_of_an_earlier_generation_does_not_compete_for_a_time(back
 def test_clock_that_steps_back_neither_prunes_recent_cuts_nor_hides_an_exact_time(backup: Backup) -> None:
     backup.base(-1_000)
     backup.delta(12)
-    assert prune(backup.storage, backup.origin, at(1)) == []
+    assert prune(backup.storage, backup.origin, 16_000) == []
     assert backup.restored(15) == 4
+
+
+@pytest.mark.parametrize("continues", [Backup.base, Backup.delta])
+def test_clock_that_jumps_ahead_prunes_nothing_early(backup: Backup, continues: object) -> None:
+    assert callable(continues)
+    backup.base(20)
+    continues(backup, 1_000_000)
+    backup.base(1_000_005)
+    assert prune(backup.storage, backup.origin, 30_000) == []
+    backup.delta(1_000_015)
+    assert len(prune(backup.storage, backup.origin, 30_000)) == 1
