@@ -18,6 +18,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 import kvclient
 from kvapi.v1 import cluster_pb2, kv_pb2
 from kvclient import Consistency, WriteState
+from kvclient._requests import get_call
 from kvcommon.hashing import shard_of
 from kvctl.playground.cluster import Playground
 from tests.support import harness
@@ -227,6 +228,25 @@ async def test_client_learns_that_a_recreated_cluster_has_fewer_shards(tmp_path:
                 return await writing._context.executor.topology.count_shards(math.inf) == 1
 
             await harness.until_async(has_new_map)
+
+
+async def test_strong_get_names_an_own_write_to_a_recreated_cluster_with_fewer_shards(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the get would not wait for the eventual write (invariant 46)."""
+    key = next(key for number in range(20) if shard_of(key := b"k%d" % number, 6))
+    with start_cluster(1, shards=6, directory=tmp_path) as cluster:
+        async with harness.connect(cluster) as kv:
+            await kv.put("k", "old")
+            # A refresh in the background may come too late.
+            monkeypatch.setattr(kv._context.executor.topology, "refresh_soon", lambda: None)
+            port = int(cluster.endpoints[0].rpartition(":")[2])
+            cluster.down(purge=True)
+            Playground.create(cluster.directory, 1, port, shards=1, transport=harness.NODE_TRANSPORT).up()
+            await kv.put(key, "new", consistency="eventual")
+            call = get_call(key, Consistency.STRONG, None)
+            await kv._context.execute(call, None)
+            assert [each.key for each in call.request.seen.awaited] == [key]
 
 
 async def test_session_from_recreated_cluster_is_rejected_immediately(tmp_path: Path) -> None:

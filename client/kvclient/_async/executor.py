@@ -158,6 +158,8 @@ class Executor:
         fails_fast = self.fails_fast and pool is self.pool
         if self._router.map is None:
             await self.topology.wait_for_map(calls[0].deadline, span, fail_fast=fails_fast)
+        elif self._router.map is self.topology.wrong_map:
+            await self.topology.replace_wrong_map(calls[0].deadline)
         if pool.retired or pool.slow_link_until:
             await pool.tidy()
         try:
@@ -297,8 +299,9 @@ class Executor:
             if self._router.may_be_balancer(call.node):
                 pool.replace(call.node, DEGRADED_REPLACE_AFTER_S)
         # A recreated cluster may have other shards. The client would then miss its own eventual writes.
-        is_misplaced = served.sequence and served.shard != self._router.shard_for(call)
-        if self._router.on_served(served) or is_misplaced:
+        if served.sequence and self._router.shard_for(call) not in (served.shard, None):
+            self.topology.wrong_map = self._router.map
+        if self._router.on_served(served):
             self.topology.refresh_soon()
 
     def _on_failure(

@@ -2,7 +2,7 @@
 """Fetches the cluster map from the nodes, and probes nodes that have failed.
 
 Invariant: at most one refresh runs at a time, and no operation waits for it. Operations wait only for the
-client's first map.
+client's first map, and for one that replaces a map with a wrong number of shards.
 """
 
 from __future__ import annotations
@@ -44,6 +44,8 @@ class TopologyFetcher:
         self._refreshed_at = 0.0
         self._refreshing_until = 0.0
         self._is_stopped = False
+        self.wrong_map: object = None
+        """A map that has placed a key in another shard than the cluster does."""
 
     def stop(self) -> None:
         """Start no more refreshes. This method takes no lock, so a finalizer may call it."""
@@ -89,6 +91,14 @@ class TopologyFetcher:
             finally:
                 with self._mutex:
                     self._waiters.pop(waiter, None)
+
+    def replace_wrong_map(self, deadline: float) -> None:
+        """Fetch the map from one node. If that fails, the next misplaced key causes another attempt."""
+        now = time.monotonic()
+        fetched = _backend.Future(self._timers)
+        self._fetch(self._router.nearest(now, None), lambda node, error: fetched.set())
+        fetched.wait(now + min(FETCH_TIMEOUT_S, (deadline - now) / 2))
+        self.wrong_map = None
 
     def count_shards(self, deadline: float) -> int:
         """Return the number of shards. Raise `Unsupported` if the client cannot compute a key's shard."""
