@@ -120,11 +120,13 @@ def folders_of(storage: Storage) -> list[Folder]:
     )
 
 
-def prune(storage: Storage, origin: str, keep_ms: int) -> list[str]:
+def prune(storage: Storage, origin: str, keep_ms: int, now_ms: int = 0) -> list[str]:
     """Delete the folders that the cuts of the last `keep_ms` do not need, and return their paths.
 
     The period counts back from the newest cut, and only the time that cuts stand for. Neither a gap nor a
     clock that jumps therefore deletes a cut early. The newest verified base is always kept.
+
+    With `now_ms`, the time since the newest cut counts too. That frees a full disk, which gets no new cuts.
     """
     own = [folder for folder in folders_of(storage) if folder.origin == origin]
     covered_ms = 0
@@ -134,7 +136,7 @@ def prune(storage: Storage, origin: str, keep_ms: int) -> list[str]:
         names = storage.folder(folder.name).names()
         deltas = sorted(filter(None, map(_DELTA.fullmatch, names)), key=lambda found: -int(found["number"]))
         for time_ms in [*(_time_ms(found["time"]) for found in deltas), folder.time_ms]:
-            covered_ms += min(max(0, next_ms - time_ms), CUT_AGE_MS_MAX)
+            covered_ms += max(0, min(next_ms - time_ms, CUT_AGE_MS_MAX) if next_ms else now_ms - time_ms)
             next_ms = time_ms
         if covered_ms >= keep_ms and _verified_base(names):
             break
@@ -275,7 +277,10 @@ class Catalog:
             raise StorageError("NOT_FOUND", message, f"the oldest is from {oldest}")
         newest = max(by_origin.values(), key=lambda cut: cut.time_ms)
         if at_ms is None and newest.missing:
-            hint = f"put the file back, or pass --at {time_text(newest.time_ms)} for the last cut before it"
+            hint = (
+                f"put the file back, or pass --at {time_text(newest.time_ms)} for the last cut before it; "
+                f"a copy of a running backup needs {POSITION} to be copied first"
+            )
             raise StorageError("GAP", f"the newest cut cannot be restored: {newest.missing}", hint)
         if at_ms is not None and not newest.covers(at_ms):
             raise self._gap_error(newest, at_ms)

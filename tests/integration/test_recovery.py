@@ -257,7 +257,10 @@ def test_full_disk_loses_no_change_and_a_shorter_retention_frees_it(
                     filler.write(bytes(512))
             kv.put("later", os.urandom(20_000))
             assert "No space left" in backup.until("warning")["message"]
-        with following(cluster, directory, "--keep", "1ms") as backup:
+        # The cuts since the second base cover less than this, so the time since the last one must count.
+        cuts = Catalog.of(str(directory)).cuts
+        keep_ms = cuts[-1].time_ms - cuts[-1].chain()[0].time_ms + 1
+        with following(cluster, directory, "--keep", f"{keep_ms}ms") as backup:
             backup.until("deleted")
             backup.cut()
         assert command(f"backup keys {directory}").out == "large\nlater\n"

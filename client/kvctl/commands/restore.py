@@ -363,6 +363,8 @@ def apply_(
     )
     parts.append("; ".join([summary, *(f"{count:,} {text}" for count, text in others if count)]))
     parts += remarks
+    if counts[State.CONFLICT] and not reverse:
+        parts.append("To compare the keys in conflict again, make a new plan, with another file as --plan.")
     if counts[State.RESTORED] and not reverse:
         parts.append(verbatim(f"To undo this, run: kvctl restore apply {shlex.quote(str(file))} --reverse"))
     data = {"written": written, **{state.value: counts[state] for state in State}, "remarks": remarks}

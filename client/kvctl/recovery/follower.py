@@ -134,8 +134,8 @@ class Follower:
         self._next_delta = _Backoff(DELTA_RETRY_S_MAX)
         self._report_at = 0.0
         self._has_stored = False
-        self._stored_at = time.monotonic()
-        """When the last file was stored, or else when this process started."""
+        self._origin = ""
+        """The cluster and generation whose old cuts are deleted."""
         self._warning = ""
         self._is_stopping = threading.Event()
 
@@ -172,8 +172,8 @@ class Follower:
                 else:
                     time.sleep(min(left_s, RETRY_S_MIN))
         except FAILURES as error:
-            if self._position is not None and getattr(error, "errno", 0) in (errno.ENOSPC, errno.EDQUOT):
-                self._maybe_prune(pool, self._position.origin)
+            if _is_disk_full(error):
+                self._maybe_prune(pool, _now_ms())
             is_transient = getattr(error, "code", None) is ExitCode.UNAVAILABLE
             if getattr(error, "reason", "") == "IN_USE" or not (self._has_stored or is_transient):
                 raise
@@ -189,10 +189,17 @@ class Follower:
     def _resume(self, pool: ThreadPoolExecutor) -> Iterator[Event]:
         """Claim the backup, and continue from the stored position if the files lead to it."""
         position = self._stored_position()
-        if position is not None:  # On a full disk, nothing can be written before this.
-            self._maybe_prune(pool, position.origin)
+        self._origin = "" if position is None else position.origin
+        try:
+            self.storage.write(WRITER, [self._writer])
+        except OSError as error:
+            if not _is_disk_full(error):
+                raise
+            self._maybe_prune(pool, _now_ms())
             yield from self._on_pruned()
-        self.storage.write(WRITER, [self._writer])
+            self.storage.write(WRITER, [self._writer])
+        self._maybe_prune(pool)
+        yield from self._on_pruned()
         catalog = Catalog(self.storage)
         self._last_numbers = {origin: last + NUMBERS_SKIPPED for origin, last in catalog.last_numbers.items()}
         cuts = [cut for cut in catalog.cuts if cut.number]
@@ -253,7 +260,7 @@ class Follower:
         except BaseException:
             stream.close()
             raise
-        origin = origin_of(header)
+        origin = self._origin = origin_of(header)
         if self._position is None or self._position.origin != origin:
             self._position = _Position(
                 origin, header.generation, number, list(header.cut), self._keys, header.taken_ms
@@ -270,14 +277,13 @@ class Follower:
 
     def _on_base(self, base: Future[_Stored], pool: ThreadPoolExecutor) -> Iterator[Event]:
         self._base = None
-        if self._position is not None:
-            self._maybe_prune(pool, self._position.origin)
         try:
             stored = base.result()
         except FAILURES:
             self._next_base.on_failure()
             self._position = self._position if self._is_restorable else None
             raise
+        self._maybe_prune(pool)
         self._next_base.delay_s = RETRY_S_MIN
         self._base_folder = self._folder
         self._has_stored = True
@@ -295,11 +301,12 @@ class Follower:
             position.deltas_size_bytes = 0
             self._write_position(position)
 
-    def _maybe_prune(self, pool: ThreadPoolExecutor, origin: str) -> None:
+    def _maybe_prune(self, pool: ThreadPoolExecutor, now_ms: int = 0) -> None:
+        """Start `backup_catalog.prune`. Pass `now_ms` only if the disk is full."""
         if self.keep_ms is not None and self._pruning is None:
-            # The time since the last cut counts, so that a full disk frees itself.
-            keep_ms = self.keep_ms - int((time.monotonic() - self._stored_at) * 1000)
-            self._pruning = pool.submit(backup_catalog.prune, self.storage, origin, keep_ms)
+            self._pruning = pool.submit(
+                backup_catalog.prune, self.storage, self._origin, self.keep_ms, now_ms
+            )
 
     def _on_pruned(self) -> Iterator[Event]:
         pruning = self._pruning
@@ -388,7 +395,6 @@ class Follower:
             with open_backup(stored.path, written, [encryption.identity] if encryption else []) as file:
                 deque(file, maxlen=0)
                 stored.size_bytes = file.size_bytes
-        self._stored_at = time.monotonic()
 
     def _counted(self, chunks: Iterable[BackupChunk], stored: _Stored) -> Iterator[BackupChunk]:
         for chunk in chunks:
@@ -397,6 +403,10 @@ class Follower:
             stored.puts += len(chunk.keys)
             stored.deletes += len(chunk.deleted_keys)
             yield chunk
+
+
+def _is_disk_full(error: BaseException) -> bool:
+    return getattr(error, "errno", 0) in (errno.ENOSPC, errno.EDQUOT)
 
 
 def _now_ms() -> int:

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from kvctl.cli.errors import CliError, ExitCode, usage
 
-APPLICATION_ID = 0x6B767001
+APPLICATION_ID = 0x6B767002
 """Identifies a plan and the version of its format."""
 TTL_ENDED = "its TTL has ended"
 

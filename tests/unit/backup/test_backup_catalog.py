@@ -238,3 +238,11 @@ def test_clock_that_jumps_ahead_prunes_nothing_early(backup: Backup, continues: 
     assert prune(backup.storage, backup.origin, 30_000) == []
     backup.delta(1_000_015)
     assert len(prune(backup.storage, backup.origin, 30_000)) == 1
+
+
+def test_time_since_the_newest_cut_counts_only_on_request(backup: Backup) -> None:
+    backup.base(20)
+    backup.delta(25)
+    assert prune(backup.storage, backup.origin, 60_000) == []
+    assert prune(backup.storage, backup.origin, 60_000, at(79)) == []
+    assert len(prune(backup.storage, backup.origin, 60_000, at(80))) == 1
