@@ -36,7 +36,7 @@ CUT_AGE_MS_MAX = 15_000
 """A cut of a continuous backup stands for this much time after it. A later time lies in a gap."""
 BASE = "base"
 POSITION = "position.json"
-"""Names the last stored cut. It reveals the loss of the last files, and a restarted writer continues there."""
+"""Names the last stored cut. It reveals lost last files, and a restarted writer continues from it."""
 _TIME_FORMAT = "%Y%m%dT%H%M%S.%fZ"
 _TIME = r"(?P<time>\d{8}T\d{6}\.\d{3}Z)"
 _FOLDER = re.compile(rf"{_TIME}_(?P<origin>.+_[0-9a-f]{{16}})_(?P<number>\d+)_[0-9a-f]{{8}}")

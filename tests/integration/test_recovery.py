@@ -241,9 +241,11 @@ def test_missing_last_delta_is_an_error_until_a_new_base_is_taken(
     assert command(f"backup keys {tmp_path}").out == "k\n"
 
 
+@pytest.mark.parametrize("free_bytes", [0, 8_192])
 def test_full_disk_loses_no_change_and_a_shorter_retention_frees_it(
-    cluster: Playground, kv: kvclient.Client, command: Run
+    cluster: Playground, kv: kvclient.Client, command: Run, free_bytes: int
 ) -> None:
+    """With a little free space, the restarted command can claim the backup, but cannot store a delta."""
     kv.put("large", os.urandom(200_000))
     with harness.small_file_system(4 * 1024 * 1024) as directory:
         for _ in range(2):
@@ -257,6 +259,7 @@ def test_full_disk_loses_no_change_and_a_shorter_retention_frees_it(
                     filler.write(bytes(512))
             kv.put("later", os.urandom(20_000))
             assert "No space left" in backup.until("warning")["message"]
+        os.truncate(directory / "filler", (directory / "filler").stat().st_size - free_bytes)
         # The cuts since the second base cover less than this, so the time since the last one must count.
         cuts = Catalog.of(str(directory)).cuts
         keep_ms = cuts[-1].time_ms - cuts[-1].chain()[0].time_ms + 1

@@ -172,9 +172,10 @@ class Follower:
                 else:
                     time.sleep(min(left_s, RETRY_S_MIN))
         except FAILURES as error:
-            if _is_disk_full(error):
-                self._maybe_prune(pool, _now_ms())
             is_transient = getattr(error, "code", None) is ExitCode.UNAVAILABLE
+            if _is_disk_full(error) and self.keep_ms is not None:
+                is_transient = True  # Old cuts are deleted as time passes.
+                self._maybe_prune(pool, _now_ms())
             if getattr(error, "reason", "") == "IN_USE" or not (self._has_stored or is_transient):
                 raise
             yield from self._warn(f"a cut has failed, and is tried again: {_reason(error)}")
