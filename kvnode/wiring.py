@@ -151,16 +151,16 @@ def recover(
     identity = next_incarnation(config, recovered, cluster_map, wal, env.rng.getrandbits(63) or 1)
     me = Origin(identity.node, identity.incarnation)
     clock = NodeClock(config.clock.skew_ms_max, env.wall_ms, recovered.clock_bound, wal)
-    shard_map = ShardMap.of(cluster_map)
+    detection = FailureDetectionSettings(**config.failure_detection.model_dump())
+    detector = FailureDetector(me.node, list(peers_in(cluster_map, me.node)), detection, env.rng)
+    shard_map = ShardMap.of(cluster_map, lambda name: name != me.node and detector.is_silent(name))
     replica_set = ReplicaSet(me, config, env.store, clock.now, env.rng, env.loop, recovered, shard_map)
     wal.format_version = cluster_map.level
     replica_set.open_recovered(cluster_map, recovered, wal)
     for replica in replica_set.replicas.values():
         if me.node in replica.raft.voters and len(replica.raft.voters) == 1:
             unsafe_recovery.check_finished(replica.raft.log, replica.flushed, str(config.node.data_dir))
-    detection = FailureDetectionSettings(**config.failure_detection.model_dump())
     process = f"{me.node}/{me.incarnation}"
-    detector = FailureDetector(me.node, list(peers_in(cluster_map, me.node)), detection, env.rng)
     telemetry = Telemetry(
         env.tracing,
         env.stage_clock,

@@ -29,7 +29,7 @@ from kvnode.codec.messages import (
     RangeRequest,
     TxnRequest,
 )
-from kvnode.errors import DeadlineExpired, InvalidRequest, KvnodeError, split_in_progress
+from kvnode.errors import DeadlineExpired, KvnodeError, split_in_progress
 from kvnode.memory_budget import OPERATION_BYTES
 from kvnode.observability.rpc import RpcInstrumentation, trailers_of
 from kvnode.observability.spans import CONSISTENCIES
@@ -158,12 +158,7 @@ class KvService:
         if work := session.work_of(_token_of(request)):
             operation = _InTurn(self.services, context, work, partial(self._operation_for, request, context))
         else:
-            try:
-                operation = self._operation_for(request, context)
-            except InvalidRequest:
-                if shard_map.is_frozen:  # It may name a shard that this node does not know yet.
-                    raise split_in_progress() from None
-                raise
+            operation = self._operation_for(request, context)
         if not isinstance(request, BatchRequest):  # Each operation of a batch is repeated by itself.
             operation.recreate = partial(self.operation_for, request, context)
         return operation
@@ -205,7 +200,7 @@ class KvService:
                 return EventualWrite(services, context, request)
             return Increment(services, context, request)
         if isinstance(request, RangeRequest):
-            kv.check_range(request, shard_map.shards)
+            kv.check_range(request, shard_map)
             proposer.check_generation(request.session)
             return RangeRead(services, context, request)
         if isinstance(request, TxnRequest):

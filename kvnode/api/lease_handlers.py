@@ -54,7 +54,7 @@ class LeaseHandlers:
         elif isinstance(request, kv_pb2.RevokeRequest):
             lease.check_leases("lease", [request.lease], self.shard_map)
         if not isinstance(request, kv_pb2.GrantRequest):
-            kv.check_shard(request.shard, self.shard_map.shards)
+            kv.check_shard(request.shard, self.shard_map)
 
     async def _renew(self, request: kv_pb2.RenewRequest, context: RequestContext) -> kv_pb2.RenewResponse:
         """Serve a renewal within its caller's own limit, regardless of other load (invariant 21)."""

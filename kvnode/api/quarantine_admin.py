@@ -78,7 +78,7 @@ class QuarantineAdmin:
         return cluster_pb2.DiscardQuarantinedResponse(remaining=max(0, remaining))
 
     def _replica(self, shard: Shard) -> Replica:
-        check_shard(shard, self.shard_map.shards)
+        check_shard(shard, self.shard_map)
         if shard not in self.replicas:
             raise Unavailable(f"{self.me} has no replica of shard {shard}; use another node", shard=shard)
         return self.replicas[shard]

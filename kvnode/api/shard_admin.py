@@ -48,7 +48,7 @@ class ShardAdmin:
         self, request: cluster_pb2.TransferLeadershipRequest
     ) -> cluster_pb2.TransferLeadershipResponse:
         """Transfer a shard's leadership, and wait until the new leader is known."""
-        check_shard(request.shard, self.shard_map.shards)
+        check_shard(request.shard, self.shard_map)
         await self._wait_for_stable_leader(request.shard)
         replica = self.replicas.get(request.shard)
         if replica is None or not replica.is_leader:
@@ -135,7 +135,7 @@ class ShardAdmin:
 
     async def superseded(self, request: cluster_pb2.SupersededRequest) -> cluster_pb2.SupersededResponse:
         """List the superseded eventual writes in this node's shards, newest first."""
-        check_shard(request.shard, self.shard_map.shards)
+        check_shard(request.shard, self.shard_map)
         wanted = [request.shard] if request.HasField("shard") else list(self.replicas)
         response = cluster_pb2.SupersededResponse()
         for replica in (self.replicas[shard] for shard in wanted if shard in self.replicas):

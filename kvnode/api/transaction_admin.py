@@ -53,7 +53,7 @@ class TransactionAdmin:
 
     async def list(self, request: cluster_pb2.TransactionsRequest) -> cluster_pb2.TransactionsResponse:
         """List the unresolved transactions, oldest first, then any requested finished ones, newest first."""
-        check_shard(request.shard, self.shard_map.shards)
+        check_shard(request.shard, self.shard_map)
         only = parse_transaction_id(request.transaction_id) if request.transaction_id else None
         replicas = [
             r for shard, r in self.replicas.items() if not request.HasField("shard") or shard == request.shard

@@ -51,6 +51,7 @@ class KeyspaceOperations:
     def _validate(self, request: KeyspaceRequest) -> None:
         services = self._services
         try:
+            services.shard_map.check_not_missed(request.list_shard or 0)
             validation.check_request(request, services.shard_map.shards)
         except KeyspaceError:
             # etcd reports too many operations before any other fault. A replica that lags is good enough for

@@ -37,6 +37,7 @@ class DeletePrefixPage(StrongWrite):
         if len(shards) == 1 and shard_map.descends_from(shards[0], shard):
             shard = shards[0]
         if shard not in shards or len(token) == 1 or len(token) > 2 + rules.KEY_SIZE_BYTES_MAX:
+            shard_map.check_not_missed(shard)
             raise InvalidRequest(
                 "page_token", "not a valid page token; pass the next_page_token of the previous page"
             )

@@ -125,17 +125,20 @@ class Proposer:
 
         Raises:
             SessionLost: The token is from another generation of the cluster.
+            StaleShardMap: The session has used a shard that this node does not know.
             Unavailable: Another cluster may have the same id. See `membership.split_restore`.
         """
         self.check_no_split_restore()
-        if len(token) and session.parsed(token).is_of_other_generation(self._map):
+        if not len(token):
+            return
+        parsed = session.parsed(token)
+        if parsed.is_of_other_generation(self._map):
             raise session.session_lost()
-        if (
-            self._map.is_frozen
-            and len(token)
-            and max(session.parsed(token).positions, default=0) >= self._map.shards
-        ):
-            raise split_in_progress()  # The session has used a shard that this node does not know yet.
+        last = max(parsed.positions, default=0)
+        # A position that a node has issued proves the split, even if this node believes that it is a member.
+        if last >= self._map.shards and parsed.positions[last].generation:
+            raise self._map.missed_split(last)
+        self._map.check_not_missed(last)
 
     def stopping_error(self) -> Unavailable:
         """Return the error that clients receive while the node is stopping."""

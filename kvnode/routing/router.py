@@ -18,7 +18,6 @@ from kvnode.errors import (
     NoLeader,
     SessionLost,
     Unavailable,
-    split_in_progress,
 )
 from kvnode.observability.stages import ADMISSION, LEADER_WAIT
 from kvnode.routing.forwarder import Forwarder
@@ -179,8 +178,7 @@ class Router:
                 f"operation {request.operation_id[:200]} is from another cluster or from before a restore, "
                 "so its status is unknown; read the key instead"
             )
-        if shard >= self.map.shards and self.map.is_frozen:
-            raise split_in_progress()
+        self.map.check_not_missed(shard)
         if not 0 <= shard < self.map.shards:
             raise InvalidRequest(
                 "operation_id", f"there is no shard {shard}; the cluster has {self.map.shards} shards"

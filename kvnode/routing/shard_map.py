@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from typing import Final
 
 from kvcommon.hashing import shard_of
 from kvnode.codec.messages import SessionPosition
+from kvnode.errors import KvnodeError, StaleShardMap, split_in_progress
 from kvnode.protocol.placement.allocator import allocate
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.types import Index, NodeName, Shard
@@ -45,11 +46,13 @@ class ShardMap:
     """True shortly before that, while no eventual write and no transaction across shards may begin."""
     is_switching: bool = False
     """True while the store replaces the old shards by the new ones, so that neither may be read."""
+    is_silent: Callable[[NodeName], bool] | None = field(default=None, compare=False)
+    """Returns True for a member that does not respond to this node."""
 
     @classmethod
-    def of(cls, cluster_map: ClusterMap) -> ShardMap:
+    def of(cls, cluster_map: ClusterMap, is_silent: Callable[[NodeName], bool] | None = None) -> ShardMap:
         """Build a shard map from a cluster map."""
-        shard_map = cls(0, {}, ())
+        shard_map = cls(0, {}, (), is_silent=is_silent)
         shard_map.update(cluster_map)
         return shard_map
 
@@ -84,6 +87,28 @@ class ShardMap:
     def is_paused(self) -> bool:
         """True while the handover of a split holds back some requests on this node."""
         return self.is_frozen or self.is_draining
+
+    def check_not_missed(self, shard: Shard) -> None:
+        """Raise `StaleShardMap` if a split that this node has missed may have created the shard.
+
+        Every member votes for a split while its map is frozen. Any other node that misses one was removed,
+        and the members do not respond to it. Call this before rejecting a shard number as invalid.
+        """
+        if shard < len(self.replicas):
+            return
+        is_silent = self.is_silent
+        silent = 0 if is_silent is None else sum(is_silent(name) for name in self.members)
+        if self.is_frozen or 2 * silent >= len(self.members):
+            raise self.missed_split(shard)
+
+    def missed_split(self, shard: Shard) -> KvnodeError:
+        """Return the error for a request that names a shard from a later split."""
+        if self.is_frozen:
+            return split_in_progress()
+        return StaleShardMap(
+            f"this node knows no shard {shard}, but its cluster map may be outdated; use another node",
+            shard=shard,
+        )
 
     def descends_from(self, shard: Shard, ancestor: Shard) -> bool:
         """Return True if the keys of `shard` are or once were in the shard with the number `ancestor`."""

@@ -21,7 +21,7 @@ from kvnode.codec.messages import (
     RangeRequest,
     RequestId,
 )
-from kvnode.errors import InvalidRequest, SessionLost, split_in_progress, watch_outdated_by_split
+from kvnode.errors import InvalidRequest, SessionLost, watch_outdated_by_split
 from kvnode.routing import session
 from kvnode.routing.shard_map import ShardMap
 from kvnode.types import BOUNDED, EVENTUAL, SESSION, STRONG
@@ -134,7 +134,7 @@ def check_turn(transaction: bytes, path: str) -> None:
         )
 
 
-def check_range(request: RangeRequest, shards: int) -> None:
+def check_range(request: RangeRequest, shard_map: ShardMap) -> None:
     """Validate a range request, and normalize its bounds and `consistency` in place."""
     request.prefix = either("prefix", request.prefix, request.prefix_text)
     request.start = either("start", request.start, request.start_text)
@@ -144,7 +144,7 @@ def check_range(request: RangeRequest, shards: int) -> None:
     request.end_text = ""
     check_range_limits(request)
     _check_order(request.start, request.end)
-    check_shard(request.shard or 0, shards)
+    check_shard(request.shard or 0, shard_map)
     if len(request.page_token) > rules.KEY_SIZE_BYTES_MAX:
         raise InvalidRequest(
             "page_token", "not a valid page token; pass the next_page_token of the previous page"
@@ -185,13 +185,12 @@ def check_range_limits(request: RangeRequest) -> None:
 def check_watch(request: kv_pb2.WatchRequest, shard_map: ShardMap) -> None:
     """Validate the request that starts a watch, and normalize its keys and `consistency` in place.
 
-    Raise `split_in_progress` or `SessionLost` if the client expects another number of shards.
+    Raise `StaleShardMap` or `SessionLost` if the client expects another number of shards.
     """
     shards = shard_map.shards
     if request.shards in shard_map.counts[:-1]:
         raise watch_outdated_by_split(shards)
-    if request.shards > shards and shard_map.is_frozen:
-        raise split_in_progress()
+    shard_map.check_not_missed(request.shards - 1)
     if request.shards not in (0, shards):
         raise SessionLost(
             f"the cluster was restored with {shards} shards instead of {request.shards}; start a new watch"
@@ -200,7 +199,7 @@ def check_watch(request: kv_pb2.WatchRequest, shard_map: ShardMap) -> None:
         move_text_field(request, name)
     _check_lengths(request.prefix, request.start, request.end)
     _check_order(request.start, request.end)
-    check_shard(request.shard, shards)
+    check_shard(request.shard, shard_map)
     if request.key:
         check_key(request.key)
         if request.prefix or request.start or request.end:
@@ -249,8 +248,10 @@ def _check_order(start: bytes, end: bytes) -> None:
         raise InvalidRequest("end", "must be greater than start; leave it empty for no upper bound")
 
 
-def check_shard(shard: int, shards: int) -> None:
-    """Check that the shard exists in a cluster with `shards` shards."""
+def check_shard(shard: int, shard_map: ShardMap) -> None:
+    """Check that the shard exists. Raise `StaleShardMap` if this node cannot know."""
+    shard_map.check_not_missed(shard)
+    shards = shard_map.shards
     if shard >= shards:
         raise InvalidRequest("shard", f"there is no shard {shard}; the cluster has {shards} shards")
 

@@ -32,6 +32,7 @@ def check_put(request: PutRequest, shard_map: ShardMap) -> None:
         raise InvalidRequest("ttl_ms", "cannot be combined with lease; set only one of the two")
     shard = shard_map.shard_of(request.key) if request.lease else 0
     if request.lease and not shard_map.descends_from(shard, shard_of_lease(request.lease)):
+        shard_map.check_not_missed(shard_of_lease(request.lease))
         raise lease_of_other_shard(shard_of_lease(request.lease), shard)
     if request.sequential:
         kv.check_key(sequential_key(request.key, 0))
@@ -78,6 +79,7 @@ def check_leases(field: str, leases: Sequence[int], shard_map: ShardMap) -> None
         )
     for lease in leases:
         if not 0 < lease < 1 << 63 or shard_of_lease(lease) >= shard_map.shards:
+            shard_map.check_not_missed(shard_of_lease(lease))
             raise InvalidRequest(field, f"{lease} is not a valid lease id in this cluster")
 
 

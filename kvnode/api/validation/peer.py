@@ -266,10 +266,10 @@ class PeerValidator:
 
     def _check_response_shard(self, path: str, shard: Shard) -> None:
         # Accept any existing shard, because it may have moved away since this node sent the request.
-        try:
-            kv.check_shard(shard, self._map.shards)
-        except InvalidRequest as error:
-            raise txn.within(path, error) from None
+        if shard >= (shards := self._map.shards):
+            raise InvalidRequest(
+                f"{path}.shard", f"there is no shard {shard}; the cluster has {shards} shards"
+            )
 
     def _check_shard(self, shard: Shard) -> None:
         """Raise `StaleShardMap` if the shard does not exist.

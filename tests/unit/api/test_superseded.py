@@ -8,6 +8,7 @@ from typing import Any
 from kvapi.v1 import cluster_pb2
 from kvnode.api.shard_admin import ShardAdmin
 from kvnode.protocol.eventual.conflict import LATER_WRITE, Superseded
+from kvnode.routing.shard_map import make_shard_map
 from kvnode.shard.superseded import SupersededRecord
 from kvnode.types import Origin
 from tests.support.state_machine import Machine
@@ -23,7 +24,7 @@ async def test_long_keys_do_not_make_the_list_too_large_for_grpc() -> None:
     admin = ShardAdmin(
         me=me,
         replicas={0: SimpleNamespace(shard=0, machine=machine)},
-        shard_map=SimpleNamespace(shards=1, operation_suffix=""),
+        shard_map=make_shard_map({"n1": "n1:7000"}, 1, 1),
         router=unused,
         loop=unused,
         driver=unused,

@@ -6,12 +6,13 @@ import asyncio
 
 import pytest
 
-from kvapi.v1 import kv_pb2
+from kvapi.v1 import cluster_pb2, kv_pb2
 from kvclient import AsyncClient, KvError
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.resharding.splitting import (
     KEYS,
     begin_split,
+    change,
     n3_switching_late,
     put_all,
     shard_counts,
@@ -61,6 +62,52 @@ async def test_strong_reads_at_a_parent_do_not_miss_an_eventual_write_to_its_chi
         membership.split_participant.on_committed()
     await until_split(cluster, 2)
     assert (await kv.get(key, timeout=10)).value == b"new"
+
+
+@on_simulated_cluster(nodes=4)
+async def test_node_that_was_removed_while_cut_off_sends_requests_for_new_shards_elsewhere(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """It has not voted, so nothing tells it of the split (invariant 42)."""
+    key = KEYS[1]
+    await kv.put(key, "old")
+    await asyncio.sleep(1)
+    name = cluster.node("n1").map.shards[0].now.voters[-1]
+    other = "n2" if name == "n1" else "n1"
+    removed, member = cluster.stub(name), cluster.stub(other)
+    cluster.cut_off(name)
+    await asyncio.sleep(5)
+    await change(cluster, other, remove=cluster_pb2.RemoveNode(name=name))
+    await cluster.until(lambda: name not in cluster.node(other).core.shard_map.members)
+    await begin_split(cluster, 2, other)
+    await cluster.until(lambda: shard_counts(cluster).count(2) == 3)
+    await asyncio.sleep(3)
+    eventual = kv_pb2.CONSISTENCY_EVENTUAL
+    written = await member.Put(kv_pb2.PutRequest(key=key, value=b"new", consistency=eventual), timeout=5)
+    lease = (await member.Grant(kv_pb2.GrantRequest(key=key), timeout=5)).lease
+    get = kv_pb2.GetRequest(key=key, consistency=kv_pb2.CONSISTENCY_SESSION, session=written.served.session)
+    requests = {
+        "Get": get,
+        "Operation": kv_pb2.OperationRequest(operation_id=written.operation_id),
+        "Put": kv_pb2.PutRequest(key=key, lease=lease),
+        "Renew": kv_pb2.RenewRequest(leases=[lease]),
+        "Revoke": kv_pb2.RevokeRequest(lease=lease),
+        "Leases": kv_pb2.LeasesRequest(shard=1),
+        "Range": kv_pb2.RangeRequest(shard=1),
+        "DeletePrefix": kv_pb2.DeletePrefixRequest(prefix=b"k", paged=True, page_token=b"\0\1k"),
+    }
+    outcomes = {
+        method: await outcome(getattr(removed, method)(request, timeout=5))
+        for method, request in requests.items()
+    }
+    watch = removed.Watch()
+    await watch.write(kv_pb2.WatchRequest(shards=2))
+    outcomes["Watch"] = (await watch.read()).error.reason
+    assert outcomes == dict.fromkeys(outcomes, "WRONG_SHARD")
+    assert await outcome(removed.Put(kv_pb2.PutRequest(), timeout=5)) == "INVALID_ARGUMENT"
+    assert await outcome(member.Range(kv_pb2.RangeRequest(shard=2), timeout=5)) == "INVALID_ARGUMENT"
+    cluster.node(name).core.shard_map.is_silent = lambda _: False  # A suspended process notices nothing.
+    assert await outcome(removed.Get(get, timeout=5)) == "WRONG_SHARD"
 
 
 @on_simulated_cluster(nodes=9)

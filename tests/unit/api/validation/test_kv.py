@@ -48,7 +48,7 @@ def check(request: Any) -> Any:
         return request
     parsed = KV_METHODS[method_name(request)].parse(request.SerializeToString())
     if isinstance(request, Range):
-        kv.check_range(parsed, shards=8)
+        kv.check_range(parsed, make_shard_map({"n1": "n1:7000"}, 8, 1))
     else:
         CHECKS[type(request)](parsed)
     return parsed
