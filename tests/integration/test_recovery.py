@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import signal
@@ -20,7 +21,9 @@ from kvapi.v1.backup_pb2 import BackupChunk
 from kvcommon.backup_catalog import POSITION, Catalog
 from kvcommon.backup_merge import temporary_database
 from kvcommon.times import time_text
+from kvctl.cli.errors import ExitCode
 from kvctl.playground.cluster import Playground
+from kvctl.recovery import follower
 from kvctl.recovery.comparison import Comparison
 from tests.integration.test_interrupted_commands import TIMEOUT_S, started
 from tests.support import harness
@@ -267,6 +270,19 @@ def test_full_disk_loses_no_change_and_a_shorter_retention_frees_it(
             backup.until("deleted")
             backup.cut()
         assert command(f"backup keys {directory}").out == "large\nlater\n"
+
+
+def test_base_that_leaves_no_space_for_its_mark_is_deleted(
+    command: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Retention cannot delete a base that is newer than the verified ones, so the disk would stay full."""
+
+    def fail(*_: object) -> None:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), "base.verified")
+
+    monkeypatch.setattr(follower, "mark_verified", fail)
+    assert "no space left" in command(f"backup follow {tmp_path}", ExitCode.OUTPUT).err
+    assert not list(tmp_path.glob("*/base*"))
 
 
 def test_log_sizes_and_node_log_show_the_accident(

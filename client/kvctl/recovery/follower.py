@@ -272,8 +272,15 @@ class Follower:
         self._base = pool.submit(self._store_base, folder, stream, stored)
 
     def _store_base(self, folder: Storage, stream: BackupStream, stored: _Stored) -> _Stored:
-        self._store(folder, backup_catalog.base_name(self._encryption is not None), stream, stored)
-        mark_verified(folder, BASE)
+        name = backup_catalog.base_name(self._encryption is not None)
+        self._store(folder, name, stream, stored)
+        try:
+            mark_verified(folder, BASE)
+        except OSError:
+            # Retention spares the folders after the newest verified base, so nothing else frees this space.
+            folder.delete(BASE + VERIFIED)
+            folder.delete(name)
+            raise
         return stored
 
     def _on_base(self, base: Future[_Stored], pool: ThreadPoolExecutor) -> Iterator[Event]:
