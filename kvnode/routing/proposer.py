@@ -134,11 +134,7 @@ class Proposer:
         parsed = session.parsed(token)
         if parsed.is_of_other_generation(self._map):
             raise session.session_lost()
-        last = max(parsed.positions, default=0)
-        # A position that a node has issued proves the split, even if this node believes that it is a member.
-        if last >= self._map.shards and parsed.positions[last].generation:
-            raise self._map.missed_split(last)
-        self._map.check_not_missed(last)
+        session.check_shards_known(parsed.positions.values(), self._map)
 
     def stopping_error(self) -> Unavailable:
         """Return the error that clients receive while the node is stopping."""

@@ -137,6 +137,16 @@ def is_of_other_generation(token: SessionToken, shard_map: ShardMap) -> bool:
     return any(position.generation not in (0, shard_map.generation) for position in token.positions)
 
 
+def check_shards_known(positions: Iterable[SessionPosition], shard_map: ShardMap) -> None:
+    """Raise `StaleShardMap` if a position of this generation is from a split that this node has missed."""
+    for each in positions:
+        last = max(each.shard, each.shards - 1)
+        if last >= shard_map.shards:
+            if each.generation:  # A node has issued it, which proves the split.
+                raise shard_map.missed_split(last)
+            shard_map.check_not_missed(last)
+
+
 def session_lost() -> SessionLost:
     """Return the error for a token from another generation."""
     return SessionLost(

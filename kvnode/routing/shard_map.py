@@ -46,6 +46,8 @@ class ShardMap:
     """True shortly before that, while no eventual write and no transaction across shards may begin."""
     is_switching: bool = False
     """True while the store replaces the old shards by the new ones, so that neither may be read."""
+    map_voters: tuple[NodeName, ...] = ()
+    """The voters of shard 0, which commit the cluster map."""
     is_silent: Callable[[NodeName], bool] | None = field(default=None, compare=False)
     """Returns True for a member that does not respond to this node."""
 
@@ -67,6 +69,7 @@ class ShardMap:
         self.earlier = tuple((split.shards_before, split.first_index) for split in cluster_map.splits)
         self.is_frozen = cluster_map.split.is_frozen
         self.members = {member.name: member.address for member in cluster_map.members}
+        self.map_voters = tuple(cluster_map.shards[0].now.voters) if cluster_map.shards else ()
         self.replicas = tuple((*shard.now.voters, *shard.now.followers) for shard in cluster_map.shards)
 
     @property
@@ -92,13 +95,13 @@ class ShardMap:
         """Raise `StaleShardMap` if a split that this node has missed may have created the shard.
 
         Every member votes for a split while its map is frozen. Any other node that misses one was removed,
-        and the members do not respond to it. Call this before rejecting a shard number as invalid.
+        so the voters of shard 0 do not respond to it. Call this before rejecting a shard number as invalid.
         """
         if shard < len(self.replicas):
             return
         is_silent = self.is_silent
-        silent = 0 if is_silent is None else sum(is_silent(name) for name in self.members)
-        if self.is_frozen or 2 * silent >= len(self.members):
+        silent = [name for name in self.map_voters if is_silent is not None and is_silent(name)]
+        if self.is_frozen or (silent and 2 * len(silent) >= len(self.map_voters)):
             raise self.missed_split(shard)
 
     def missed_split(self, shard: Shard) -> KvnodeError:

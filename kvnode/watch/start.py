@@ -64,6 +64,7 @@ class WatcherOpener:
         Raises:
             Compacted: The token is from another generation or from lost changes, and `resync` is not set.
             SessionLost: The session has seen changes that this cluster does not have.
+            StaleShardMap: A token is from a split that this node has missed.
             KvnodeError: The ReadIndex or the wait for locks failed, as in a strong read.
         """
         replica = group.replica
@@ -74,6 +75,8 @@ class WatcherOpener:
         resume = session.decode(request.resume)
         # Another generation may have had other shards, so any of its positions concerns this shard.
         is_other_generation = session.is_of_other_generation(resume, self.services.shard_map)
+        if not is_other_generation:
+            session.check_shards_known(resume.positions, self.services.shard_map)
         token = None if is_other_generation else _latest(self._covering(resume.positions, replica.shard))
         session_position = None
         if request.consistency == SESSION:

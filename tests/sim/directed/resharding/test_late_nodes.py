@@ -17,6 +17,7 @@ from tests.sim.directed.resharding.splitting import (
     put_all,
     shard_counts,
     split,
+    split_without_n3,
     until_split,
 )
 from tests.sim.directed.steps import outcome
@@ -108,6 +109,37 @@ async def test_node_that_was_removed_while_cut_off_sends_requests_for_new_shards
     assert await outcome(member.Range(kv_pb2.RangeRequest(shard=2), timeout=5)) == "INVALID_ARGUMENT"
     cluster.node(name).core.shard_map.is_silent = lambda _: False  # A suspended process notices nothing.
     assert await outcome(removed.Get(get, timeout=5)) == "WRONG_SHARD"
+
+
+@on_simulated_cluster(nodes=7)
+async def test_removed_nodes_that_reach_most_of_their_old_members_do_not_reject_a_new_shard(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """A removal needs only the voters of shard 0."""
+    voters = list(cluster.node("n1").map.shards[0].now.voters)
+    others = [name for name in cluster.nodes if name not in voters]
+    cluster.network.partition(voters, others)
+    await asyncio.sleep(5)
+    for name in others:
+        await change(cluster, voters[0], remove=cluster_pb2.RemoveNode(name=name))
+    await cluster.until(lambda: len(cluster.node(voters[0]).map.members) == len(voters))
+    assert await outcome(cluster.stub(others[0]).Range(kv_pb2.RangeRequest(shard=1))) == "WRONG_SHARD"
+
+
+@on_simulated_cluster()
+async def test_parent_does_not_ignore_a_resume_token_of_its_child(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The watch would start at the parent's end, and its next token would repeat events (invariant 17)."""
+    await split_without_n3(cluster, 2)
+    await asyncio.sleep(5)
+    async with kv.watch(KEYS[1]) as watch:
+        await kv.put(KEYS[1], "seen", timeout=10)
+        await watch.next()
+        token = watch.resume_token
+    call = cluster.stub("n3").Watch()
+    await call.write(kv_pb2.WatchRequest(key=KEYS[1], resume=token, consistency=kv_pb2.CONSISTENCY_EVENTUAL))
+    assert (await call.read()).error.reason == "WRONG_SHARD"
 
 
 @on_simulated_cluster(nodes=9)
