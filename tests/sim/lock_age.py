@@ -181,8 +181,9 @@ class LockAge:
         return not hung and not sim.node.storage.driver.out_of_space and sim.disk.capacity_bytes == 2**40
 
     def _has_good_link(self, one: NodeName, other: NodeName) -> bool:
-        links = [self._world.network._link(*ends) for ends in ((one, other), (other, one))]
-        return all(
+        network = self._world.network
+        links = [network._link(*ends) for ends in ((one, other), (other, one))]
+        return network.is_callable(other) and all(
             not link.is_partitioned and not link.flapping and self._is_good(link.quality) for link in links
         )
 

@@ -170,12 +170,12 @@ class Successor:
     async def _resume_watch(self, client: SdkClient) -> None:
         """Check that a watch of the lost cluster is resynchronized, and so drops the keys that were lost."""
         view = dict(self._legacy.watched)
-        waiting = set(range(self._world.config.cluster.shards))
+        waiting = set(range(self._world.final_shards))
         async with client.kv.watch(prefix=CHAIN, resume_token=self._legacy.watch_token) as watch:
             while waiting:
                 event = await watch.next(None)
                 if isinstance(event, Resync):
-                    waiting.discard(event.shard)
+                    waiting = {shard for shard in waiting if shard % event.shards != event.shard}
                     view = {key: value for key, value in view.items() if not event.is_gone(key)}
                 elif isinstance(event, Change):
                     view[event.key] = event.value

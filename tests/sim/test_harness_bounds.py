@@ -44,7 +44,10 @@ class FakeWorld:
         self.counts: Counter[str] = Counter()
         self.loop = SimpleNamespace(now=0.0)
         self.links: dict[tuple[str, str], Any] = {}
-        self.network = SimpleNamespace(quality=LinkQuality(), _link=self._link)
+        self.firewalled: set[str] = set()
+        self.network = SimpleNamespace(
+            quality=LinkQuality(), _link=self._link, is_callable=lambda name: name not in self.firewalled
+        )
         transactions = SimpleNamespace(push_after_ms=1000)
         self.config = SimpleNamespace(transactions=transactions)
         self.shards = 1
@@ -236,6 +239,18 @@ def test_lock_age_counts_from_when_the_leaders_reconnected() -> None:
     poll_until(world, age, 5.0 + SETTLED_AFTER + age.age_max - 0.3)
     assert world.rules == []
     poll_until(world, age, 5.0 + SETTLED_AFTER + age.age_max + 0.5)
+    assert world.rules
+
+
+def test_lock_age_does_not_count_while_the_followers_cannot_be_called() -> None:
+    world = FakeWorld()
+    age = LockAge(world)  # type: ignore[arg-type]
+    world.prepared[Txn(1, b"a")] = SimpleNamespace(command=SimpleNamespace(anchor=0, participants=[0]))
+    world.firewalled = {"n2", "n3"}
+    poll_until(world, age, 10.0)
+    assert world.rules == []
+    world.firewalled = {"n2"}
+    poll_until(world, age, 10.0 + SETTLED_AFTER + age.age_max + 0.5)
     assert world.rules
 
 
