@@ -333,8 +333,8 @@ class Heartbeats:
         self._maybe_send(schedule)
 
     def _maybe_send(self, schedule: _Schedule) -> None:
-        """Send the heartbeat that is due, unless one is in flight."""
-        if schedule.is_in_flight or self._stopped:
+        """Send the heartbeat that is due, unless one is in flight or the peer has been removed."""
+        if schedule.is_in_flight or self._stopped or self._schedules.get(schedule.peer) is not schedule:
             return
         is_full = schedule.is_full_due
         if not is_full and not (schedule.is_reached and schedule.sent_round < schedule.round_due):

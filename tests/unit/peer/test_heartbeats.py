@@ -324,3 +324,24 @@ def test_set_peers_starts_and_stops_heartbeats() -> None:
         peers.heartbeats.stop()
 
     run(main, 1)
+
+
+@pytest.mark.interpreted
+def test_peer_that_is_removed_right_after_a_failure_gets_no_further_heartbeat() -> None:
+    """The heartbeat that became due meanwhile is sent one step of the loop after the failure."""
+
+    async def main(loop: SimulatedLoop) -> None:
+        peers = Peers(interval=1.0)
+        peers.heartbeats.start()
+        await asyncio.sleep(1.5)
+        peers.received.clear()
+        schedule = peers.heartbeats._schedules["n3"]
+        peers.heartbeats._on_outcome(schedule, PeerUnreachable("n3"))
+        peers.detector.set_peers(["n2"])
+        peers.heartbeats.set_peers(["n2"])
+        peers.heartbeats._maybe_send(schedule)
+        await asyncio.sleep(0.1)
+        assert not peers.received
+        peers.heartbeats.stop()
+
+    run(main, 1)
