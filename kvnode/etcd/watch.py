@@ -253,10 +253,10 @@ class WatchStream:
         self._reply(self._reached, response)
 
     def _local_keyspace(self) -> Keyspace | None:
-        """Return this node's replica of the keyspace that the stream has started with, if it has one."""
+        """Return this node's replica of the keyspace that the stream has started with, if it is active."""
         replica = self._manager.replicas.get(self._shard)
         keyspace = None if replica is None else replica.machine.keyspaces.by_name.get(self._backend.keyspace)
-        if replica is None or keyspace is None:
+        if replica is None or keyspace is None or keyspace.info.state != ACTIVE:
             return None
         return (
             keyspace if keyspace.cluster_id(replica.machine.generation) == self._header.cluster_id else None

@@ -11,6 +11,7 @@ from kvapi.v1 import cluster_pb2, kv_pb2
 from kvapi.v1.keyspaces_pb2 import KeyspaceCreate
 from kvclient import AsyncClient
 from kvcommon.hashing import shard_of
+from kvnode.shard.keyspace.commands import KeyspaceEntry
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.etcd.caller import PREFIX, Caller, Stream, create
 from tests.sim.directed.resharding.splitting import (
@@ -62,6 +63,26 @@ async def test_history_from_before_a_split_can_be_read_and_watched(
     await split(cluster, SHARDS)
     assert [item.value for item in (await caller.list(revision=first)).kvs] == [b"old"]
     assert await (await caller.watch(start_revision=first)).revisions(last) == [first, last]
+
+
+@on_simulated_cluster()
+async def test_slow_watch_that_reaches_the_child_during_a_drop_is_told_of_the_drop(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The drop deletes the history first, which must not look like a compaction."""
+    monkeypatch.setattr(KeyspaceEntry, "_drop_keys", lambda *_: False)
+    caller = await create(cluster)
+    watch = await caller.watch()
+    watch.is_reading.clear()
+    await caller.put(b"k")
+    await watch.next()
+    await split(cluster, SHARDS)
+    await caller.put(b"k")
+    await caller.change(drop={})
+    await asyncio.sleep(3)
+    watch.is_reading.set()
+    response = await watch.next()
+    assert (response.compact_revision, "dropped" in response.cancel_reason) == (0, True)
 
 
 @pytest.mark.parametrize("node", ["n1", "n2"])
