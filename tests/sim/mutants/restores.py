@@ -48,7 +48,7 @@ MUTANTS = (
         (
             Change(
                 "kvnode.routing.proposer",
-                "session.parsed(token).is_of_other_generation(self._map):",
+                "parsed.is_of_other_generation(self._map):",
                 "any(\n"
                 "            seen.shard in self.driver.replicas\n"
                 "            and seen.generation not in (0, self._map.generation)\n"

@@ -73,8 +73,8 @@ MUTANTS = (
         "A node that has not switched serves a session that has written to a new shard.",
         "mixed",
         "kvnode.routing.proposer",
-        "default=0) >= self._map.shards",
-        "default=0) < 0",
+        "session.check_shards_known(parsed.positions.values(), self._map)",
+        "pass",
     ),
     _mutant(
         "split-watch-starts-at-present",

@@ -65,6 +65,7 @@ async def test_history_from_before_a_split_can_be_read_and_watched(
     assert await (await caller.watch(start_revision=first)).revisions(last) == [first, last]
 
 
+@pytest.mark.interpreted
 @on_simulated_cluster()
 async def test_slow_watch_that_reaches_the_child_during_a_drop_is_told_of_the_drop(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
