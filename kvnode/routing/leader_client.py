@@ -71,6 +71,7 @@ class LeaderClient(Generic[Request, Response]):
         until: Seconds,
         callback: Callable[[Response | BaseException], None],
         span: SpanContext | None = None,
+        check: Callable[[], None] | None = None,
     ) -> LeaderCall[Request, Response]:
         """Send the request to the shard's leader. `callback` runs later, and receives one of these outcomes.
 
@@ -78,8 +79,10 @@ class LeaderClient(Generic[Request, Response]):
         - `NotSent`: The loop time `until` passed, and no attempt can have taken effect.
         - `InDoubt`: The request failed, but an attempt may have taken effect.
         - `KvnodeError`: The leader returned an error that is not retryable, and no attempt took effect.
+
+        A read may pass `check`, which runs before each attempt. A `KvnodeError` from it becomes the outcome.
         """
-        call = LeaderCall(self, shard, request, until, callback, span)
+        call = LeaderCall(self, shard, request, until, callback, span, check)
         call.attempt()
         return call
 
@@ -123,8 +126,10 @@ class LeaderCall(Generic[Request, Response]):
         until: Seconds,
         callback: Callable[[Response | BaseException], None],
         span: SpanContext | None,
+        check: Callable[[], None] | None,
     ) -> None:
         self._client = client
+        self._check = check
         self._shard = shard
         self._request = request
         self._until = until
@@ -145,6 +150,7 @@ class LeaderCall(Generic[Request, Response]):
     def cancel(self) -> None:
         """Stop without an outcome. The request may still take effect."""
         self._callback = None
+        self._check = None
         step = self._step
         self._step = None
         if step is not None:
@@ -171,6 +177,12 @@ class LeaderCall(Generic[Request, Response]):
             self._step = client.loop.call_soon(
                 self.finish, InDoubt(reason) if self._retries.is_in_doubt else NotSent(reason)
             )
+            return
+        try:
+            if self._check is not None:
+                self._check()
+        except KvnodeError as error:
+            self._step = client.loop.call_soon(self.finish, error)
             return
         node = client.target(self._shard, self._node)
         if self._node and node != self._node:

@@ -163,7 +163,10 @@ class CollectPart(ShardRead[CollectResponse]):
             )
             return
         request = CollectRequest(shard=shard, part=self._part)
-        self._call = self._leaders.call(shard, request, self.deadline, self._on_answer, self._span)
+        # After a split, a retry would give the part of a parent to its first child.
+        self._call = self._leaders.call(
+            shard, request, self.deadline, self._on_answer, self._span, self.check_layout
+        )
 
     def _on_answer(self, answer: Response | BaseException) -> None:
         if isinstance(answer, NotSent):

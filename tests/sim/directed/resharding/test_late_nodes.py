@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from structlog.testing import capture_logs
 
 from kvapi.v1 import cluster_pb2, kv_pb2
 from kvclient import AsyncClient, KvError
@@ -19,6 +20,7 @@ from tests.sim.directed.resharding.splitting import (
     split,
     split_without_n3,
     until_split,
+    until_voted,
 )
 from tests.sim.directed.steps import outcome
 from tests.sim.directed.watch.test_watch_sdk import read_events
@@ -140,6 +142,24 @@ async def test_parent_does_not_ignore_a_resume_token_of_its_child(
     call = cluster.stub("n3").Watch()
     await call.write(kv_pb2.WatchRequest(key=KEYS[1], resume=token, consistency=kv_pb2.CONSISTENCY_EVENTUAL))
     assert (await call.read()).error.reason == "WRONG_SHARD"
+
+
+@on_simulated_cluster(nodes=5, shards=2)
+async def test_read_only_transaction_is_not_retried_with_the_parts_of_the_old_shards(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """n3 lacks a replica of one shard, and switches while it waits for that shard's leader."""
+    await put_all(cluster, b"1")
+    request = kv_pb2.TxnRequest(then=[kv_pb2.BatchOperation(get={"key": key}) for key in KEYS])
+    await until_voted(cluster, 4, lambda: [cluster.network.cut(name, "n3") for name in cluster.nodes])
+    await cluster.until(lambda: shard_counts(cluster).count(4) == 4)
+    reading = asyncio.ensure_future(cluster.stub("n3").Txn(request, timeout=10))
+    await asyncio.sleep(0.1)
+    cluster.network.heal()
+    with capture_logs() as logs:
+        assert [result.get.value for result in (await reading).results] == [b"1"] * 4
+    # The first pass ignores a rejection, but in a later pass it would end the transaction.
+    assert not [line for line in logs if line["event"] == "rejected an invalid message from a peer"]
 
 
 @on_simulated_cluster(nodes=9)
