@@ -146,22 +146,10 @@ def prune(storage: Storage, origin: str, keep_ms: int, now_ms: int = 0) -> list[
     return [storage.path_of(folder.name) for folder in own]
 
 
-def read_small(storage: Storage, name: str) -> bytes:
-    """Return the content of a small entry, which is empty if the entry does not exist."""
-    try:
-        return b"".join(storage.read(name))
-    except FileNotFoundError:
-        return b""
-    except StorageError as error:
-        if error.reason != "NOT_FOUND":
-            raise
-        return b""
-
-
 def _last_stored(storage: Storage) -> dict[str, int]:
     """Return the number of the last cut that the writer has stored, by its origin."""
     try:
-        position = json.loads(read_small(storage, POSITION))
+        position = json.loads(storage.read_small(POSITION))
         return {position["origin"]: int(position["number"])}
     except (ValueError, TypeError, KeyError):
         return {}

@@ -131,6 +131,10 @@ class Storage(ABC):
         """Yield the bytes of one version of an entry."""
 
     @abstractmethod
+    def read_small(self, name: str) -> bytes:
+        """Return one version of a small entry, even while it is replaced. A missing entry is empty."""
+
+    @abstractmethod
     def delete(self, name: str) -> None:
         """Delete an entry if it exists."""
 
@@ -226,6 +230,11 @@ class Directory(Storage):
     def read(self, name: str) -> Generator[bytes, None, None]:
         with open(self.path_of(name), "rb") as file:
             yield from read_parts(file)
+
+    def read_small(self, name: str) -> bytes:
+        with suppress(FileNotFoundError):
+            return Path(self.path_of(name)).read_bytes()
+        return b""
 
     def delete(self, name: str) -> None:
         Path(self.path_of(name)).unlink(missing_ok=True)
@@ -333,6 +342,12 @@ class Bucket(Storage):
                         self._folder + name, options={"range": span, "if_match": found["e_tag"]}
                     ).bytes()
                 )
+
+    def read_small(self, name: str) -> bytes:
+        # `read` needs two requests, and fails if the object is replaced between them.
+        with self._errors("read", name), suppress(FileNotFoundError):
+            return bytes(self._store.get(self._folder + name).bytes())
+        return b""
 
     def delete(self, name: str) -> None:
         with self._errors("delete", name), suppress(FileNotFoundError):

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
@@ -239,6 +240,18 @@ def test_reads_are_neither_short_nor_of_two_versions_unlike_those_of_obstore_0_1
     storage.write("object", [bytes(len(data))])
     with pytest.raises(StorageError, match="another program has written it"):
         next(parts)
+
+
+def test_small_entry_can_be_read_while_it_is_replaced(prefix: str) -> None:
+    """A continuous backup replaces its position after each cut, and restores read it meanwhile."""
+    storage, _ = locate(prefix)
+    versions = [b"version %d" % number for number in range(200)]
+    storage.write("position", versions[:1])
+    with ThreadPoolExecutor(1) as pool:
+        writes = [pool.submit(storage.write, "position", [version]) for version in versions]
+        while not writes[-1].done():
+            assert storage.read_small("position") in versions
+    assert (storage.read_small("position"), storage.read_small("absent")) == (versions[-1], b"")
 
 
 @pytest.mark.parametrize("error", [ConnectionError, KeyboardInterrupt])

@@ -192,7 +192,7 @@ def test_old_cuts_are_deleted_from_a_bucket_and_a_second_process_takes_over(
             with following(cluster, url) as second:
                 second.cut()
                 _, errors = first.process.communicate(timeout=TIMEOUT_S)
-                assert (first.process.returncode, b"another process" in errors) == (6, True)
+                assert (first.process.returncode, b"another process" in errors) == (6, True), errors
         assert "does not exist" in command(f"backup verify {oldest}", 1).err
         assert command(f"backup verify {url} -o json").json["keys"] == 1
 

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader, BeginBackupRequest, RecordBackupRequest
 from kvcommon import backup_catalog
-from kvcommon.backup_catalog import BASE, CUT_AGE_MS_MAX, POSITION, Catalog, read_small
+from kvcommon.backup_catalog import BASE, CUT_AGE_MS_MAX, POSITION, Catalog
 from kvcommon.backup_encryption import Encryption
 from kvcommon.backup_format import InvalidBackup, encode_backup
 from kvcommon.backup_series import VERIFIED, mark_verified, open_backup, origin_of
@@ -215,7 +215,7 @@ class Follower:
 
     def _stored_position(self) -> _Position | None:
         try:
-            return _Position(**json.loads(read_small(self.storage, POSITION)))
+            return _Position(**json.loads(self.storage.read_small(POSITION)))
         except (ValueError, TypeError):
             return None
 
@@ -226,7 +226,7 @@ class Follower:
         """Take a cut, unless a later process has claimed the backup, which a bucket cannot prevent."""
         stream = self.begin(request)
         try:
-            if read_small(self.storage, WRITER) not in (b"", self._writer):
+            if self.storage.read_small(WRITER) not in (b"", self._writer):
                 message = f"another process now writes the continuous backup in {self.storage.path_of('')}"
                 raise StorageError("IN_USE", message, "run only one, or give each its own prefix")
         except BaseException:
@@ -356,7 +356,7 @@ class Follower:
         position.deltas_size_bytes += stored.size_bytes
         yield stored.event("delta", f"verified {stored.path}")
         is_report_due = time.monotonic() >= self._report_at
-        if self._is_restorable and is_report_due and not read_small(self._base_folder, BASE + VERIFIED):
+        if self._is_restorable and is_report_due and not self._base_folder.read_small(BASE + VERIFIED):
             yield self._lose_position(f"the base in {self._base_folder.path_of('')} has been deleted")
         elif self._is_restorable:
             yield from self._on_restorable(stored)
