@@ -282,7 +282,8 @@ class SimNode:
         finally:
             self.starting = False
         self.node = node
-        self.has_joined = True
+        if not self.has_joined:  # An earlier process may have stored the first map, and then failed to start.
+            self.has_joined = self.belongs = True
         self.processor.attach(node.core.replica_set.meter)
         world.checker.watch(self, node)
         node.start()
