@@ -784,7 +784,7 @@ class LmdbStore:
             # A traceback may keep the iterator alive, so close it to drop its reference.
             rows.close()
             comparison.close()
-            parts.clear()  # In Python 3.13.0, a generator closed before its start keeps its arguments.
+            parts.clear()  # In Python 3.12, a generator closed before its start keeps its arguments.
             txn.abort()
 
     def _compare_with_digest(self, txn: Any, root: bytes, sums: Sums) -> Generator[Row, None, None]:
