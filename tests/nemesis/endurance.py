@@ -69,6 +69,7 @@ SETTINGS = {
     "replication.entries_retained": 256,
     "replication.wal_retention_bytes": MIB,  # A long absence must still lead to snapshots.
     "watch.history_size_bytes": MIB,
+    "history.size_bytes_max": 8 * MIB,  # The smallest file. One of the default size takes days to fill.
     "tracing.sample_ratio": 0.2,
     "metrics.listen": "127.0.0.1:0",
     "faults.enabled": True,
