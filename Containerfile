@@ -3,21 +3,10 @@
 #     podman build --format docker -t kvnode -t kvnode:0.3.0 .
 #     docker build -f Containerfile -t kvnode -t kvnode:0.3.0 .
 
-# The base must be Debian 12 or newer. It may already contain python3.
-ARG BASE=debian:bookworm-slim
+# The base must be Debian 12 or newer, with Python 3.14 or newer and its headers in /usr/local.
+ARG BASE=python:3.14-slim
 
-FROM ${BASE} AS runtime
-RUN export DEBIAN_FRONTEND=noninteractive \
-    && if [ ! -x /usr/bin/python3 ] || [ ! -s /etc/ssl/certs/ca-certificates.crt ]; then \
-        apt-get update && apt-get install --yes --no-install-recommends ca-certificates python3; fi \
-    && if [ -d /usr/share/python-wheels ]; then apt-get purge --yes python3-pip-whl python3-setuptools-whl; fi \
-    && rm -rf /var/lib/apt/lists/* \
-    && groupadd --gid 10001 kvnode \
-    && useradd --uid 10001 --gid 10001 --home-dir /var/lib/kvnode --shell /usr/sbin/nologin kvnode \
-    && install --directory --owner 10001 --group 10001 --mode 750 /var/lib/kvnode
-
-FROM runtime AS builder
-RUN apt-get update && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends python3-venv
+FROM ${BASE} AS builder
 # With 0, the sources are installed as pure Python. A compiled wheel in dist/ is used in either case.
 ARG COMPILE=1
 COPY . /src
@@ -25,7 +14,14 @@ COPY . /src
 RUN --mount=type=secret,id=pip.conf,target=/etc/pip.conf --mount=type=secret,id=ca.crt \
     bash /src/deploy/image/install.sh /opt/kvnode
 
-FROM runtime
+FROM ${BASE}
+# The base has no bytecode for the standard library, and a node cannot write any to a read-only root.
+RUN rm -rf /usr/local/bin/pip* /usr/local/lib/python3.*/ensurepip /usr/local/lib/python3.*/site-packages/pip* \
+    && python3 -m compileall -q -j 0 --invalidation-mode unchecked-hash \
+        "$(python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')" \
+    && groupadd --gid 10001 kvnode \
+    && useradd --uid 10001 --gid 10001 --home-dir /var/lib/kvnode --shell /usr/sbin/nologin kvnode \
+    && install --directory --owner 10001 --group 10001 --mode 750 /var/lib/kvnode
 COPY --from=builder /opt/kvnode /opt/kvnode
 RUN ln -s /opt/kvnode/bin/kvnode /opt/kvnode/bin/kvctl /opt/kvnode/bin/kvnode-ready /usr/local/bin/
 LABEL org.opencontainers.image.title="kvnode" \

@@ -1,8 +1,8 @@
 # kvnode: `make help` lists the targets.
 
 # The first interpreter that is new enough and runs. Version managers also have shims for inactive versions.
-PYTHON ?= $(shell for name in python3.11 python3 python3.12 python3.13 python3.14 python3.15; do \
-	$$name -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && command -v $$name && break; done)
+PYTHON ?= $(shell for name in python3.14 python3 python3.15; do \
+	$$name -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null && command -v $$name && break; done)
 VENV := .venv
 BIN := $(VENV)/bin
 PYTEST := $(BIN)/python -m pytest
@@ -74,9 +74,9 @@ docs: $(VENV)/.extra-docs ## Build the documentation site into build/site. This 
 # Environments. Everything in .venv has the version that constraints.txt pins.
 
 $(BIN)/pip:
-	@test -n "$(PYTHON)" || { echo "kvnode needs Python 3.11 or newer, but none was found. Set PYTHON=/path/to/python3." >&2; exit 1; }
-	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
-		|| { echo "kvnode needs Python 3.11 or newer, but $(PYTHON) is older. Set PYTHON=/path/to/python3.11." >&2; exit 1; }
+	@test -n "$(PYTHON)" || { echo "kvnode needs Python 3.14 or newer, but none was found. Set PYTHON=/path/to/python3." >&2; exit 1; }
+	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 14))' \
+		|| { echo "kvnode needs Python 3.14 or newer, but $(PYTHON) is older. Set PYTHON=/path/to/python3.14." >&2; exit 1; }
 	@{ $(VENV_OF_PYTHON); } \
 		|| { rm -rf $(VENV); echo "Cannot create $(VENV) without Python's venv module. On Debian, run: apt-get install python3-venv" >&2; exit 1; }
 

@@ -149,7 +149,7 @@ async def _measure_round(bank: Bank, keys: Sequence[bytes], callers: int, second
         while (sent := time.monotonic()) < ends:
             try:
                 retried = await bank.transfer(*rng.sample(keys, 2))
-            except (KvError, grpc.RpcError):
+            except KvError, grpc.RpcError:
                 failed += 1
                 continue
             if (done := time.monotonic()) >= begins:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 from google.rpc import error_details_pb2, status_pb2
@@ -12,7 +12,6 @@ from kvapi.v1 import kv_pb2
 from kvnode import errors
 from kvnode.errors import DOMAIN, InvalidRequest, KvnodeError
 
-Response = TypeVar("Response")
 DETAILS_KEY = "grpc-status-details-bin"
 CODES = {code.value[0]: code for code in grpc.StatusCode}
 _CLASSES: dict[str, type[KvnodeError]] = {
@@ -46,7 +45,7 @@ async def abort(
     await context.abort(CODES[error.code], error.message, ((DETAILS_KEY, details), *trailing))
 
 
-async def await_or_abort(
+async def await_or_abort[Response](
     context: grpc.aio.ServicerContext[Any, Any], outcome: Awaitable[Response]
 ) -> Response:
     """Return the result of `outcome`, or abort the call if it raises a `KvnodeError`."""

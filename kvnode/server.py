@@ -340,6 +340,7 @@ class Server:
         for wire in (listener.wire, *(port.server for port in self.etcd_ports)):
             if wire is not None:  # A follower's WAL writes serve the clients of other nodes.
                 wire.requests_served = lambda: telemetry.recorder.ended + telemetry.times.writes
+        services: Any
         for services in (listener.services, *(DecodingServer(port.server) for port in self.etcd_ports)):
             health_pb2_grpc.add_HealthServicer_to_server(self.health, services)
         add_services(listener.interceptor, node, peer, authenticator, metrics, history)

@@ -60,7 +60,7 @@ def lock(*options: str) -> None:
         [*requirements, *wheels.build_requirements()],
         wheels.CONSTRAINTS,
         "--universal",
-        "--python-version=3.11",
+        "--python-version=3.14",
         "--custom-compile-command=make lock",
         *options,
     )

@@ -3,8 +3,8 @@
     python tools/proto.py generate
     python tools/proto.py check
 
-Code from an older compiler works with newer libraries, but not the reverse. grpcio-tools 1.62 is the last
-release whose output runs with the oldest grpcio that the SDK supports (ADR 2). The generators have their own
+Code from an older compiler works with newer libraries, but not the reverse. The SDK therefore uses the
+output of grpcio-tools 1.76, which also runs with protobuf 6 (ADR 2). The generators have their own
 environment, `.venv-proto`.
 
 The lint and compatibility checks use `buf`, which is installed with npm. If a tool is unavailable, its checks
@@ -24,13 +24,11 @@ ROOT = Path(__file__).resolve().parent.parent
 PROTOS = ROOT / "protos"
 GENERATED = ROOT / "client"
 ENVIRONMENT = ROOT / ".venv-proto"
-GENERATORS = ("grpcio-tools==1.62.3", "mypy-protobuf==5.1.0", "protobuf==6.33.6")
-"""These are installed without their declared dependencies, which conflict: grpcio-tools asks for protobuf 4,
-although its compiler imports no library, and mypy-protobuf fails to import with protobuf 4."""
-GENERATOR_PYTHONS = ("3.11", "3.12")
+GENERATORS = ("grpcio-tools==1.76.0", "mypy-protobuf==5.1.0", "protobuf==6.33.6")
+GENERATOR_PYTHONS = ("3.14",)
 """The Python versions for which grpcio-tools has wheels. On others, pip would compile protoc."""
 NO_PYTHON = f"the generators need Python {' or '.join(GENERATOR_PYTHONS)}; put one on PATH as python3.N"
-BUF = "@bufbuild/buf@1.74.0"
+BUF = "@bufbuild/buf@1.76.0"
 OUTPUTS = ("python_out", "pyi_out", "grpc_python_out", "mypy_grpc_out")
 
 
@@ -193,7 +191,7 @@ def _environment() -> Path:
         base = _base_python() or sys.exit(f"proto: {NO_PYTHON}")
         subprocess.run([base, "-m", "venv", "--clear", "--without-pip", ENVIRONMENT], check=True)
         pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check", "--python", python]
-        subprocess.run([*pip, "install", "--no-deps", *GENERATORS], check=True)
+        subprocess.run([*pip, "install", *GENERATORS], check=True)
         stamp.write_text(wanted)
     return python
 

@@ -29,7 +29,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: make ${{ matrix.target }} PYTHON=python
 
   debian:
@@ -37,7 +37,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 120
     container:
-      image: buildpack-deps:bookworm
+      image: python:3.14-bookworm
       options: --privileged --init
     strategy:
       fail-fast: false
@@ -52,6 +52,9 @@ jobs:
         with:
           fetch-depth: 0 # The history has the previous protos.
       - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: git config --global --add safe.directory "$PWD"
       - run: make tools
       - run: make ${{ matrix.target }}

@@ -13,6 +13,9 @@ jobs:
     runs-on: ubuntu-latest
     steps:
       - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: python3 -m tools.release_notes "$GITHUB_REF_NAME"
 
   test:
@@ -26,10 +29,10 @@ jobs:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 30
-    container: buildpack-deps:bookworm
+    container: python:3.14-bookworm
     steps:
       - uses: actions/checkout@v5
-      - run: apt-get update && apt-get install --yes python3-dev python3-venv
+      - uses: mamba-org/setup-micromamba@v2
       - run: make dist
       - uses: actions/upload-artifact@v4
         with:
@@ -58,7 +61,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: pip install --constraint constraints.txt cibuildwheel
       - run: cibuildwheel --config-file pyproject.toml --output-dir dist ${{ matrix.distribution.directory }}
       - uses: actions/upload-artifact@v4
@@ -75,6 +78,9 @@ jobs:
       GH_TOKEN: ${{ github.token }}
     steps:
       - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - uses: actions/download-artifact@v5
         with:
           path: dist

@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
+        python: ["3.14", "3.15"]
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
@@ -38,7 +38,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: make demo PYTHON=python
       - run: make setup
       - run: >-
@@ -52,14 +52,17 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - uses: Vampire/setup-wsl@v6
         with:
           distribution: Ubuntu-24.04
           additional-packages: python3-venv
       - name: Install the server in WSL
         shell: wsl-bash {0}
-        run: python3 -m venv /opt/kvnode && /opt/kvnode/bin/pip install --constraint constraints.txt .
+        run: |
+          python3 -m venv /opt/uv && /opt/uv/bin/pip install --constraint constraints.txt uv
+          /opt/uv/bin/uv venv /opt/kvnode # This downloads the Python that .python-version names.
+          /opt/uv/bin/uv pip install --python /opt/kvnode --constraint constraints.txt .
       - run: >-
           pip install --constraint constraints.txt "./client[cli]" hdrhistogram
           pytest pytest-asyncio pytest-timeout
@@ -78,7 +81,7 @@ jobs:
     timeout-minutes: 90
     # Some tests need root, namespaces or Debian's packages.
     container:
-      image: buildpack-deps:bookworm
+      image: python:3.14-bookworm
       options: --privileged --init
     env:
       # The Kubernetes node of these tests needs cgroup v1, which the runners do not have.
@@ -89,6 +92,9 @@ jobs:
         with:
           fetch-depth: 0 # The history decides which group has its turn, and has the previous protos.
       - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: git config --global --add safe.directory "$PWD"
       - run: .ci/run ${{ github.ref_type == 'tag' && '--all' || '' }}
       - uses: actions/upload-artifact@v4

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import fields
 from types import new_class
-from typing import Any, TypeVar
+from typing import Any
 
 from kvapi.v1 import kv_pb2
 from kvclient._requests import as_bytes, invalid
@@ -34,8 +34,6 @@ from kvclient.types import (
     WriteStatus,
 )
 
-T = TypeVar("T")
-
 _ROLES = {int(role): role for role in ReplicaRole}
 _NO_ROLE = ReplicaRole.UNSPECIFIED  # Looking up an enum member costs as much as decoding a field.
 _STATES = {int(state): state for state in WriteState}
@@ -45,7 +43,7 @@ _KINDS = dict(enumerate(ChangeKind, 1))
 _CAUSES = dict(enumerate(ChangeCause))
 
 
-def _fast_constructor(frozen: type[T]) -> Callable[..., T]:
+def _fast_constructor[T](frozen: type[T]) -> Callable[..., T]:
     """Return a constructor for a frozen dataclass with slots that takes all fields by position.
 
     The generated `__init__` calls `object.__setattr__` for each field, which is several times slower than an

@@ -8,10 +8,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, NoReturn, TypeVar
-
-Class = TypeVar("Class", bound=type)
-Function = TypeVar("Function", bound=Callable[..., Any])
+from typing import Any, NoReturn
 
 
 def _table(*rows: tuple[str, str]) -> dict[str, str]:
@@ -192,7 +189,7 @@ def _wrong_arguments(error: TypeError, function: Callable[..., Any], keywords: I
     return TypeError(f"{'; '.join(parts)}. The call is {name}({form}).")
 
 
-def explains_arguments(function: Function) -> Function:
+def explains_arguments[Function: Callable[..., Any]](function: Function) -> Function:
     """Wrap a function so that a call with wrong arguments raises a TypeError that names the right ones."""
     if inspect.iscoroutinefunction(function):
 
@@ -216,7 +213,7 @@ def explains_arguments(function: Function) -> Function:
     return functools.wraps(function)(run)  # type: ignore[return-value]
 
 
-def explains_mistakes(hints: Mapping[str, str]) -> Callable[[Class], Class]:
+def explains_mistakes[Class: type](hints: Mapping[str, str]) -> Callable[[Class], Class]:
     """Return a class decorator that explains missing attributes with `hints`, and wrong arguments.
 
     Type checkers do not see the added `__getattr__`, so they still report misspelled names.
@@ -244,7 +241,7 @@ def refusal(message: str) -> Callable[..., NoReturn]:
     return refuse
 
 
-def refuses_blocks(message: str) -> Callable[[Class], Class]:
+def refuses_blocks[Class: type](message: str) -> Callable[[Class], Class]:
     """Return a class decorator that explains each kind of `with` which the class does not support."""
 
     def decorate(cls: Class) -> Class:
@@ -262,7 +259,7 @@ explains_wrong_with = refuses_blocks(
 )
 
 
-def explains_client_mistakes(cls: Class) -> Class:
+def explains_client_mistakes[Class: type](cls: Class) -> Class:
     """Explain the use of a client as a dict, with the wrong kind of `with`, or without `connect`."""
     explains_wrong_with(cls)
     not_a_dict = refusal("{} is not a dict; use get(key), put(key, value), delete(key) or exists(key)")

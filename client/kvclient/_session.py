@@ -49,7 +49,7 @@ def positions_of(token: bytes | str | None) -> list[kv_pb2.SessionPosition]:
         if isinstance(data, str):
             data = base64.b64decode(data + "=" * (-len(data) % 4), b"-_", validate=True)
         return list(_parse(data).positions)
-    except (ValueError, DecodeError):
+    except ValueError, DecodeError:
         raise SessionInvalid("the session token is malformed or truncated") from None
 
 

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from kvclient._requests import key_bytes
 from kvclient.errors import InvalidJson
 from kvclient.types import KeyValue, StrOrBytes, SupersededReason, _Result
 from kvcommon.hashing import shard_of
-
-_Model = TypeVar("_Model")
 
 
 class ChangeKind(StrEnum):
@@ -114,7 +112,7 @@ class Change(_Result):
     def json(self) -> Any: ...
 
     @overload
-    def json(self, model: type[_Model]) -> _Model: ...
+    def json[Model](self, model: type[Model]) -> Model: ...
 
     @overload
     def json(self, model: object) -> Any: ...

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from kvclient import _hints
 from kvclient._lease_requests import LeaseHandle, keep_ttl_of, lease_number, ttl_ms
@@ -29,8 +29,6 @@ from kvclient._requests import (
     value_bytes,
 )
 from kvclient.types import Consistency, Duration, StrOrBytes
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +119,7 @@ def _compared_value(value: StrOrBytes) -> bytes:
     return value_bytes(as_bytes("value", value, "; compare an integer with Key(...).number"))
 
 
-class _Operand(Generic[T]):
+class _Operand[T]:
     """The left side of a comparison. `validate` checks the right side and returns its encoded form."""
 
     __hash__ = None  # type: ignore[assignment]

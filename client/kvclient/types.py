@@ -15,22 +15,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, is_dataclass
 from datetime import timedelta
 from numbers import Number
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, TypeAlias, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, overload
 
 from kvclient import _hints
 from kvclient.errors import InvalidJson, OutcomeUnknown
 from kvcommon.histogram import Histogram, merged
 
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar  # `typing.TypeVar` accepts a default only from Python 3.13 on.
-
-    _Sum = TypeVar("_Sum", bound=int | None, default=int | None, covariant=True)
-else:
-    from typing import TypeVar
-
-    _Sum = TypeVar("_Sum", covariant=True)
-
-_Model = TypeVar("_Model")
 _DATA = (bytes, bytearray, memoryview, str, Number, Mapping, list, tuple, set, frozenset, enum.Enum)
 _FALSE_DOCUMENTS = (b"false", b"null")
 
@@ -185,7 +175,7 @@ class _Content(_Result):
     def json(self) -> Any: ...
 
     @overload
-    def json(self, model: type[_Model]) -> _Model: ...
+    def json[Model](self, model: type[Model]) -> Model: ...
 
     @overload
     def json(self, model: object) -> Any: ...
@@ -422,13 +412,13 @@ def _unknown_result(message: str, advice: str) -> OutcomeUnknown:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
-class IncrementResult(_Result, Generic[_Sum]):
+class IncrementResult[Sum: int | None = int | None](_Result):
     """The result of an increment. It is true if the increment was applied, and it compares like its `value`.
 
     The optional type argument is the type of `value`. A strong increment returns an `IncrementResult[int]`.
     """
 
-    value: _Sum
+    value: Sum
     """The key's number after the operation. It is None for an eventual increment."""
     out_of_bounds: bool
     """True if nothing was added, because the sum would have violated `min` or `max`."""
@@ -510,7 +500,7 @@ if TYPE_CHECKING:
         @overload
         def json(self) -> _Unchecked: ...
         @overload
-        def json(self, model: type[_Model]) -> _Model: ...
+        def json[Model](self, model: type[Model]) -> Model: ...
         @overload
         def json(self, model: object) -> Any: ...
         def json(self, model: object = None) -> Any: ...
@@ -520,7 +510,7 @@ if TYPE_CHECKING:
 else:
     _ResultFields = Any
 
-PositionalResult: TypeAlias = _ResultFields | Any
+type PositionalResult = _ResultFields | Any
 """The static type of a result in a transaction or a batch, whose class depends on the operation at its index.
 
 A type checker cannot know that operation, so it accepts the fields of every result.

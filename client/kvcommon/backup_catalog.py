@@ -151,7 +151,7 @@ def _last_stored(storage: Storage) -> dict[str, int]:
     try:
         position = json.loads(storage.read_small(POSITION))
         return {position["origin"]: int(position["number"])}
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         return {}
 
 

@@ -42,7 +42,7 @@ class Encryption:
             ) from None
         self.identity = x25519.Identity.generate()
 
-    def encrypt(self, parts: Iterable[bytes]) -> Generator[bytes, None, None]:
+    def encrypt(self, parts: Iterable[bytes]) -> Generator[bytes]:
         """Yield the encrypted bytes."""
         from pyrage import encrypt_io
 
@@ -69,7 +69,7 @@ def read_identities(file: str | None) -> list[Any]:
     return identities
 
 
-def decrypt(parts: Iterable[bytes], identities: Sequence[Any], name: str) -> Generator[bytes, None, None]:
+def decrypt(parts: Iterable[bytes], identities: Sequence[Any], name: str) -> Generator[bytes]:
     """Yield the decrypted bytes of the backup `name`. Raise `InvalidBackup` if they have been changed."""
     if not identities:
         raise StorageError("WRONG_KEY", f"{name} is encrypted", "pass its private key with --identity FILE")
@@ -110,7 +110,7 @@ class _PartReader(io.RawIOBase):
 
 def _piped(
     function: Callable[[Any, Any, list[Any]], None], parts: Iterable[bytes], keys: list[Any]
-) -> Generator[bytes, None, None]:
+) -> Generator[bytes]:
     """Run pyrage's `function(reader, writer, keys)` on a thread, and yield what it writes.
 
     The thread gets one part at a time, which bounds the memory. All real I/O stays with the caller, so the

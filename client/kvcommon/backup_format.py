@@ -35,7 +35,7 @@ class InvalidBackup(Exception):
         """The path or URL of the file, if it is known."""
 
 
-def encode_backup(header: BackupHeader, chunks: Iterable[BackupChunk]) -> Generator[bytes, None, None]:
+def encode_backup(header: BackupHeader, chunks: Iterable[BackupChunk]) -> Generator[bytes]:
     """Yield the bytes of a backup file, one record at a time."""
     beginning = (DELTA_FIRST_LINE if header.since else FIRST_LINE) + _framed(BackupRecord(header=header))
     keys = 0

@@ -93,7 +93,7 @@ def temporary_database() -> Iterator[sqlite3.Connection]:
 
 @contextmanager
 def open_file(
-    cut: Cut, identities: Sequence[Any], parts: Generator[bytes, None, None] | None = None
+    cut: Cut, identities: Sequence[Any], parts: Generator[bytes] | None = None
 ) -> Iterator[BackupFile]:
     """Open the last file of a cut, and check that it is the one that its name promises."""
     with open_backup(cut.path, parts or cut.storage.read(cut.name), identities) as file:
@@ -111,17 +111,15 @@ def _full(file: BackupFile) -> BackupFile:
     return file
 
 
-def open_files(
-    cuts: Iterable[Cut], identities: Sequence[Any]
-) -> Generator[tuple[Cut, BackupFile], None, None]:
+def open_files(cuts: Iterable[Cut], identities: Sequence[Any]) -> Generator[tuple[Cut, BackupFile]]:
     """Yield the file of each cut in turn, and begin to fetch the following ones."""
 
-    def begin(cut: Cut) -> Generator[bytes, None, None]:
+    def begin(cut: Cut) -> Generator[bytes]:
         parts = cut.storage.read(cut.name)
         return _resumed(next(parts, b""), parts)
 
     waiting = iter(cuts)
-    fetched: deque[tuple[Cut, Future[Generator[bytes, None, None]]]] = deque()
+    fetched: deque[tuple[Cut, Future[Generator[bytes]]]] = deque()
     with ThreadPoolExecutor(READS_AHEAD, "backup-reader") as pool:
         while True:
             while len(fetched) < READS_AHEAD and (cut := next(waiting, None)) is not None:
@@ -133,7 +131,7 @@ def open_files(
                 yield cut, file
 
 
-def _resumed(first: bytes, rest: Generator[bytes, None, None]) -> Generator[bytes, None, None]:
+def _resumed(first: bytes, rest: Generator[bytes]) -> Generator[bytes]:
     with closing(rest):
         yield first
         del first

@@ -99,9 +99,7 @@ def mark_verified(storage: Storage, name: str) -> None:
 
 
 @contextmanager
-def open_backup(
-    path: str, parts: Generator[bytes, None, None], identities: Sequence[Any]
-) -> Iterator[BackupFile]:
+def open_backup(path: str, parts: Generator[bytes], identities: Sequence[Any]) -> Iterator[BackupFile]:
     """Read a backup from its stored bytes, and decrypt it if necessary. `path` is used in errors."""
     with ExitStack() as stack:
         first = next(stack.enter_context(closing(parts)), b"")

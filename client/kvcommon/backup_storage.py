@@ -121,13 +121,11 @@ class Storage(ABC):
         """Store an entry durably. If `parts` raises an exception, nothing is stored."""
 
     @abstractmethod
-    def write_checked(
-        self, name: str, parts: Iterable[bytes]
-    ) -> AbstractContextManager[Generator[bytes, None, None]]:
+    def write_checked(self, name: str, parts: Iterable[bytes]) -> AbstractContextManager[Generator[bytes]]:
         """Store a reserved entry, and provide the stored bytes. If the block fails, undo the write."""
 
     @abstractmethod
-    def read(self, name: str) -> Generator[bytes, None, None]:
+    def read(self, name: str) -> Generator[bytes]:
         """Yield the bytes of one version of an entry."""
 
     @abstractmethod
@@ -156,7 +154,7 @@ def locate(text: str, is_directory: bool = False) -> tuple[Storage, str]:
     return Bucket(f"{url['bucket']}/{prefix}".rstrip("/")), name
 
 
-def read_parts(file: BinaryIO) -> Generator[bytes, None, None]:
+def read_parts(file: BinaryIO) -> Generator[bytes]:
     """Yield the remaining bytes of a file."""
     while part := file.read(FILE_READ_SIZE_BYTES):
         yield part
@@ -218,7 +216,7 @@ class Directory(Storage):
             write_parts(file, parts)
 
     @contextmanager
-    def write_checked(self, name: str, parts: Iterable[bytes]) -> Iterator[Generator[bytes, None, None]]:
+    def write_checked(self, name: str, parts: Iterable[bytes]) -> Iterator[Generator[bytes]]:
         # The file gets its name only after the check, because it may replace a good backup.
         with atomic_write(Path(self.path_of(name)), 0o600) as file:
             write_parts(file, parts)
@@ -227,7 +225,7 @@ class Directory(Storage):
                 stored.seek(0)
                 yield read_parts(stored)
 
-    def read(self, name: str) -> Generator[bytes, None, None]:
+    def read(self, name: str) -> Generator[bytes]:
         with open(self.path_of(name), "rb") as file:
             yield from read_parts(file)
 
@@ -320,7 +318,7 @@ class Bucket(Storage):
             )
 
     @contextmanager
-    def write_checked(self, name: str, parts: Iterable[bytes]) -> Iterator[Generator[bytes, None, None]]:
+    def write_checked(self, name: str, parts: Iterable[bytes]) -> Iterator[Generator[bytes]]:
         self.write(name, parts)
         try:
             yield self.read(name)
@@ -331,7 +329,7 @@ class Bucket(Storage):
                     self.delete(name)
             raise
 
-    def read(self, name: str) -> Generator[bytes, None, None]:
+    def read(self, name: str) -> Generator[bytes]:
         # obstore's own reader would continue with the new version if the object were replaced.
         with self._errors("read", name):
             found = self._store.head(self._folder + name)

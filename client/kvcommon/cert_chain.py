@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from typing import Protocol, Self, TypeVar
+from typing import Protocol, Self
 
 from kvcommon.credential_expiry import Expiry
 
@@ -28,10 +28,7 @@ class Link(Protocol):
         """Return True if `authority` is its direct issuer."""
 
 
-C = TypeVar("C", bound=Link)
-
-
-def trust_path(chain: Sequence[C], anchors: Sequence[C]) -> list[C]:
+def trust_path[C: Link](chain: Sequence[C], anchors: Sequence[C]) -> list[C]:
     """Return the first certificate of `chain` and its issuers, up to the first one that is in `anchors`.
 
     Like OpenSSL, this function prefers an anchor to a certificate of the chain, and a valid issuer to an
@@ -48,7 +45,7 @@ def trust_path(chain: Sequence[C], anchors: Sequence[C]) -> list[C]:
     return path
 
 
-def cluster_authorities(chain: Sequence[C], anchors: Sequence[C]) -> list[C]:
+def cluster_authorities[C: Link](chain: Sequence[C], anchors: Sequence[C]) -> list[C]:
     """Return the CAs that belong to the cluster of the holder of `chain`, which may be empty.
 
     These are the holder's own issuer, which comes first, and the anchors. An anchor above the holder's issuer
@@ -62,7 +59,7 @@ def cluster_authorities(chain: Sequence[C], anchors: Sequence[C]) -> list[C]:
     return [*own[:1], *(cert for cert in lowest if cert not in own[:1])] or list(anchors)
 
 
-def own_authorities(chain: Sequence[C], anchors: Sequence[C]) -> list[C]:
+def own_authorities[C: Link](chain: Sequence[C], anchors: Sequence[C]) -> list[C]:
     """Return the CAs on the `trust_path`, the direct issuer first, or none if the path reaches no anchor."""
     authorities = trust_path(chain, anchors)[1:]
     return authorities if authorities and authorities[-1] in anchors else []

@@ -56,7 +56,7 @@ class Certificate:
         """The common name, which etcd takes as the user. It is empty unless it is unique and printable."""
         try:
             names = self.parsed.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
-        except (ValueError, TypeError, KeyError):  # OpenSSL accepts more types of values than cryptography.
+        except ValueError, TypeError, KeyError:  # OpenSSL accepts more types of values than cryptography.
             return ""
         name = names[0].value if len(names) == 1 else ""
         return name if isinstance(name, str) and name.isprintable() else ""
@@ -65,7 +65,7 @@ class Certificate:
         """Return True if `authority` is the direct issuer, by name and by signature."""
         try:
             self.parsed.verify_directly_issued_by(authority.parsed)
-        except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
             return False
         return True
 

@@ -123,7 +123,7 @@ def bytes_written_by_thread() -> int:
     """Return the bytes that this thread has passed to write calls, or 0 if the system does not tell."""
     try:
         return int((PROC / "thread-self/io").read_bytes().partition(b"wchar:")[2].split()[0])
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return 0
 
 

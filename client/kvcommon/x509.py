@@ -88,7 +88,7 @@ def describe_certificates(text: bytes) -> tuple[CertificateInfo, ...]:
     certificates = certificates_der(text)
     try:
         return tuple(map(_describe, certificates))
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         raise ValueError("contains a corrupt certificate") from None
 
 

@@ -12,8 +12,6 @@ description: |
   This package contains the server kvnode, its systemd units and the
   command-line tool kvctl.
 depends:
-  - python3 (>= 3.${PYTHON_MINOR})
-  - python3 (<< 3.${PYTHON_MINOR_NEXT})
   - libc6 (>= ${GLIBC})
   - libstdc++6
   - procps # The unit reloads a node with /bin/kill.

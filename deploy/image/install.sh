@@ -16,8 +16,8 @@ export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1 PIP_PROGRESS_BAR=off
 if [ -s /run/secrets/ca.crt ]; then
 	export PIP_CERT=/run/secrets/ca.crt
 fi
-/usr/bin/python3 -m venv /tmp/pip
-/usr/bin/python3 -m venv --without-pip "$target"
+python3 -m venv /tmp/pip
+python3 -m venv --without-pip "$target"
 pip=/tmp/pip/bin/pip
 
 # Prints the compiled wheel of this version that pip accepts for this interpreter and platform, if any.
@@ -39,7 +39,8 @@ if [ -n "$wheel" ]; then
 else
 	if [ "$COMPILE" = 1 ]; then
 		echo "kvnode: compiling the sources, which takes minutes; --build-arg COMPILE=0 skips this"
-		DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends gcc libc6-dev python3-dev
+		apt-get update
+		DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends gcc libc6-dev
 	else
 		echo "kvnode: installing the sources as pure Python, which makes nodes slower"
 	fi

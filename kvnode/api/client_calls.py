@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 import kvwire
 from kvnode.api.auth.authorization import Authorization
@@ -16,7 +16,7 @@ from kvnode.runtime.response_memory import Claim, Sender
 from kvnode.security.authenticator import Connection
 from kvnode.types import Seconds
 
-GrpcContext: TypeAlias = Any  # type: ignore[explicit-any]
+type GrpcContext = Any  # type: ignore[explicit-any]
 """The `ServicerContext` of grpcio or of kvwire. They have the same methods, but no common type."""
 
 

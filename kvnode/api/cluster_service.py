@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 
@@ -21,9 +21,6 @@ from kvnode.errors import KvnodeError
 from kvnode.grpc_status import abort
 from kvnode.observability.rpc import RpcInstrumentation, headers_of, make_current, trailers_of
 from kvnode.resharding.coordinator import SplitCoordinator
-
-Request = TypeVar("Request")
-Response = TypeVar("Response")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -155,7 +152,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
         """Return the busiest and most contended keys and users that the caller may see."""
         return await self._serve(self.activity.report, request, context)
 
-    async def _serve(
+    async def _serve[Request, Response](
         self,
         operation: Callable[[Request], Awaitable[Response]],
         request: Request,

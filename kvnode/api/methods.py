@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, TypeAlias
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
@@ -25,10 +25,8 @@ from kvnode.codec.messages import (
 from kvnode.errors import ErrorKind, InvalidRequest, KeyspaceError
 from kvnode.shard.keyspace.kinds import is_logged
 
-LeaseRequest: TypeAlias = (
-    kv_pb2.GrantRequest | kv_pb2.RenewRequest | kv_pb2.RevokeRequest | kv_pb2.LeasesRequest
-)
-KvRequest: TypeAlias = (
+type LeaseRequest = kv_pb2.GrantRequest | kv_pb2.RenewRequest | kv_pb2.RevokeRequest | kv_pb2.LeasesRequest
+type KvRequest = (
     PutRequest
     | GetRequest
     | DeleteRequest

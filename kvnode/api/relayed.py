@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 from google.protobuf.message import DecodeError
 
@@ -22,8 +21,6 @@ from kvnode.runtime.call import Call
 from kvnode.runtime.request_context import RequestContext
 from kvnode.transactions import participants
 from kvnode.types import NodeName, Seconds
-
-M = TypeVar("M", bound=Message)
 
 
 class RelayedMethods:
@@ -87,14 +84,14 @@ def _parse_forwarded(
     return call, request
 
 
-def _parse(decode: Callable[[bytes], M], message: bytes) -> M:
+def _parse[M: Message](decode: Callable[[bytes], M], message: bytes) -> M:
     try:
         return decode(message)
     except DecodeError as error:
         raise InvalidRequest("request", f"cannot be parsed: {error}") from None
 
 
-def _start(operation: Operation[M], call: RelayedCall) -> None:
+def _start[M: Message](operation: Operation[M], call: RelayedCall) -> None:
     call.on_cancel = operation.cancel
     operation.start(Callback(partial(_end, call)))
 

@@ -29,7 +29,7 @@ class DeniedWatch(NamedTuple):
 
 async def serve_watches(
     watches: WatchManager, requests: AsyncIterator[kv_pb2.WatchRequest], call: Any, user: str
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     """Yield the serialized responses of one stream.
 
     `user` is empty if the caller is not a user.

@@ -15,7 +15,7 @@ describe an object that takes fifty times as much memory.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import DecodeError
@@ -23,8 +23,6 @@ from google.protobuf.message import Message as LibraryMessage
 from librt.strings import BytesWriter, read_i64_le, write_i64_le
 
 from kvnode.codec.errors import TooManyParts
-
-Library = TypeVar("Library", bound=LibraryMessage)
 
 FIXED: Final = 1
 SIZED: Final = 2
@@ -65,11 +63,11 @@ class Message:
         return f"{type(self).__name__}.decode({self.encode()!r})"
 
 
-AnyMessage: TypeAlias = Message | LibraryMessage
+type AnyMessage = Message | LibraryMessage
 """A message of a generated class or of the protobuf library."""
 
 
-def parse(library_class: type[Library], data: bytes, parts_max: int) -> Library:
+def parse[Library: LibraryMessage](library_class: type[Library], data: bytes, parts_max: int) -> Library:
     """Return a library message. Raise `DecodeError`, which includes `TooManyParts` (see `Reader`)."""
     check_parts(library_class.DESCRIPTOR, data, parts_max)
     return library_class.FromString(data)

@@ -164,7 +164,7 @@ async def metrics_of(address: str) -> str:
                 page = await reader.read(4096)
             finally:
                 writer.close()
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return ""
     match = re.search(rb"<title>kvnode ([A-Za-z0-9_.-]{1,63})(?:~[0-9]+)?</title>", page)
     return match[1].decode() if match else ""
@@ -217,7 +217,7 @@ def _overlap(wanted: str, held: str) -> bool:
 def _lowest_unprivileged() -> int:
     try:
         return int(_UNPRIVILEGED.read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 1024
 
 

@@ -202,7 +202,7 @@ async def _read_request(connection: HttpConnection, method: EtcdMethod, size_byt
     return gateway_json.parse(method.request, text or b"{}")
 
 
-async def _read_requests(connection: HttpConnection, method: EtcdMethod) -> AsyncGenerator[bytes, None]:
+async def _read_requests(connection: HttpConnection, method: EtcdMethod) -> AsyncGenerator[bytes]:
     """Yield the serialized requests of a stream as they arrive."""
     splitter = gateway_json.Splitter(REQUEST_SIZE_BYTES_MAX)
     try:
@@ -222,7 +222,7 @@ async def _read_requests(connection: HttpConnection, method: EtcdMethod) -> Asyn
 
 
 async def _send_stream(
-    connection: HttpConnection, session: Session, method: EtcdMethod, responses: AsyncGenerator[bytes, None]
+    connection: HttpConnection, session: Session, method: EtcdMethod, responses: AsyncGenerator[bytes]
 ) -> None:
     """Send one chunk for each response, because some clients parse each chunk by itself."""
     async with aclosing(responses):

@@ -94,7 +94,7 @@ async def leader(session: Session, request: etcd_pb2.EtcdLeaderRequest) -> etcd_
 
 async def observe(
     session: Session, request: etcd_pb2.EtcdLeaderRequest
-) -> AsyncGenerator[etcd_pb2.EtcdLeaderResponse, None]:
+) -> AsyncGenerator[etcd_pb2.EtcdLeaderResponse]:
     """Yield the leader's key and value, and again whenever either changes."""
     candidates = _candidates(request.name)
     while True:
@@ -206,7 +206,7 @@ async def _enter(session: Session, key: bytes, lease: int, value: bytes) -> int:
 
 async def _events(
     session: Session, after: EtcdRangeResponse, asked: KeyspaceChanges
-) -> AsyncGenerator[tuple[EtcdResponseHeader, EtcdEvent], None]:
+) -> AsyncGenerator[tuple[EtcdResponseHeader, EtcdEvent]]:
     """Yield the events after a read, until the history that they need has been compacted."""
     header = after.header
     while (response := await _next_events(session, header, asked)).events:

@@ -124,7 +124,7 @@ async def _keep_alive(session: Session, requests: AsyncIterator[bytes]) -> Async
                 renewal.cancel()
 
 
-async def _range_stream(session: Session, message: bytes) -> AsyncGenerator[bytes, None]:
+async def _range_stream(session: Session, message: bytes) -> AsyncGenerator[bytes]:
     """Yield a range in pages of one revision, so that no response holds all of it."""
     _parse(pb.EtcdRangeRequest, message)
     request = EtcdRangeRequest.decode(message)

@@ -33,7 +33,7 @@ class FaultyEndpoint:
         delay = self._links.sample_delay(sender, IN)
         if delay is None:
             await self._drop(request)
-        lane = (sender, type(request)) if type(request) in ORDERED else None
+        lane: tuple[str, object] | None = (sender, type(request)) if type(request) in ORDERED else None
         if lane is None or (not delay and self._ordered.is_free(lane)):
             if delay:
                 await self._links.wait(sender, delay)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import structlog
 
@@ -26,7 +26,6 @@ from kvnode.types import Seconds
 
 logger = structlog.get_logger(__name__)
 
-T = TypeVar("T")
 
 INTERVALS_MAX: Final = 400
 TRACES_MAX: Final = 1_000
@@ -134,7 +133,7 @@ class History:
             self._tracing.line_of(trace.stored_spans()),
         )
 
-    async def _query(self, job: Callable[[Database], T]) -> T | None:
+    async def _query[T](self, job: Callable[[Database], T]) -> T | None:
         """Run a job on the thread. Return None if that takes too long."""
         if self._queries >= QUERIES_MAX:
             return None

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import structlog
 
@@ -23,7 +23,6 @@ from kvnode.types import Seconds
 
 logger = structlog.get_logger(__name__)
 
-T = TypeVar("T")
 
 MIB: Final = 1024 * 1024
 DISK_SIZE_BYTES_MIN: Final = 8 * MIB
@@ -85,7 +84,7 @@ class HistoryStore:
         if is_due or database.size_bytes > size_bytes_max:
             database.trim(size_bytes_max)
 
-    def use(self, job: Callable[[Database], T]) -> T:
+    def use[T](self, job: Callable[[Database], T]) -> T:
         """Return the result of a job. If the database fails, the job runs again on its replacement."""
         try:
             return job(self._database)

@@ -7,7 +7,6 @@ from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from typing import TypeVar
 
 from google.protobuf.message import Message as LibraryMessage
 
@@ -43,9 +42,7 @@ KEYS_LISTED = 4
 SORTED_PER_UNIT = 10
 """Sorting this many lease ids takes about as long as reading one row."""
 POLL_INTERVAL: Seconds = 0.05
-Request = TypeVar("Request", bound=LibraryMessage)
-T = TypeVar("T")
-Serve = Callable[[Replica, Request, RequestContext], Awaitable[T]]
+type Serve[Request: LibraryMessage, T] = Callable[[Replica, Request, RequestContext], Awaitable[T]]
 
 
 @dataclass(eq=False, repr=False)
@@ -61,7 +58,7 @@ class LeaseRouter:
         self.router = self.services.router
         self.local = self.services.local
 
-    async def _at_leader(
+    async def _at_leader[Request: LibraryMessage, T](
         self, shard: Shard, serve: Serve[Request, T], request: Request, context: RequestContext
     ) -> T:
         method = type(request).__name__.removesuffix("Request")
@@ -76,7 +73,7 @@ class LeaseRouter:
         except KvnodeError as error:
             raise operation.final_error(error) from None
 
-    async def _at_leaders(
+    async def _at_leaders[Request: LibraryMessage, T](
         self, requests: Mapping[Shard, Request], serve: Serve[Request, T], context: RequestContext
     ) -> list[T]:
         if len(requests) == 1:

@@ -311,7 +311,7 @@ class ClusterMapController(Subsystem):
             self._peer_epochs[name] = response.map.epoch
             if response.HasField("map") and response.map.history == self.map.history:
                 self.adopt(response.map)
-        except (PeerUnreachable, KvnodeError):
+        except PeerUnreachable, KvnodeError:
             return False  # The caller retries.
         return bool(response.map.epoch >= request.map.epoch)  # It is older until the peer has made a split.
 

@@ -410,7 +410,7 @@ class ReplicaManager(Subsystem):
             request.batches.add(shard=replica.shard, node=origin.node, incarnation=origin.incarnation)
         try:
             response = await self.transport.call(peer, request, HANDOFF_TIMEOUT)
-        except (PeerUnreachable, KvnodeError):
+        except PeerUnreachable, KvnodeError:
             return
         for held in response.held:
             origin = Origin(held.node, held.incarnation)

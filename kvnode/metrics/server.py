@@ -18,7 +18,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import structlog
 from prometheus_client import make_wsgi_app
@@ -42,7 +42,6 @@ STOP_MAX: Seconds = 0.3
 """The longest time that `stop` waits for the thread. A daemon thread cannot keep the process alive."""
 LOOP_WAIT_MAX: Seconds = 2.0
 """The longest time that a scrape waits for the event loop. Prometheus's default timeout is 10 seconds."""
-T = TypeVar("T")
 
 
 class Response(NamedTuple):
@@ -177,14 +176,14 @@ class MetricsServer:
         )
         return Response(int(sent[0].split()[0]), sent[1], b"".join(body))
 
-    async def _on_node_loop(self, read: Callable[[], T]) -> T:
+    async def _on_node_loop[T](self, read: Callable[[], T]) -> T:
         """Call `read` on the node's event loop. Raise `TimeoutError` after `LOOP_WAIT_MAX`."""
         future: Future[T] = Future()
         self._node_loop.call_soon_threadsafe(_complete, future, read)
         return await asyncio.wait_for(asyncio.wrap_future(future), LOOP_WAIT_MAX)
 
 
-def _complete(future: Future[T], read: Callable[[], T]) -> None:
+def _complete[T](future: Future[T], read: Callable[[], T]) -> None:
     if not future.set_running_or_notify_cancel():
         return  # The request has timed out.
     try:

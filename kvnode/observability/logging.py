@@ -163,7 +163,7 @@ class _LineWriter:
             with self._lock:
                 self._stream.write(line + b"\n")
                 self._stream.flush()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             # The reader is gone or the stream is closed, so the error cannot be reported.
             pass
 

@@ -13,7 +13,7 @@ def is_journal(stream: IO[Any]) -> bool:
     """Return True if `stream` is the journal connection in JOURNAL_STREAM (systemd.exec(5))."""
     try:
         status = os.fstat(stream.fileno())
-    except (OSError, ValueError):  # The stream has no file descriptor.
+    except OSError, ValueError:  # The stream has no file descriptor.
         return False
     return os.environ.get("JOURNAL_STREAM", "") == f"{status.st_dev}:{status.st_ino}"
 

@@ -8,7 +8,7 @@ a missing event merely makes a timeline coarser. Event objects are reused, so a 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from kvcommon.histogram import Histogram
 from kvnode.codec.messages import AppendTiming
@@ -76,10 +76,7 @@ class FollowerAppend(_Event):
         self.fsync_us = 0
 
 
-E = TypeVar("E", bound=_Event)
-
-
-class _Ring(Generic[E]):
+class _Ring[E: _Event]:
     """A ring buffer of events with increasing numbers.
 
     It overwrites its oldest event in place, because freeing an object that has left the CPU's caches costs

@@ -167,7 +167,7 @@ class PeerClient:
         sent_at = self.times.clock()
         try:
             response = await self.transport.call(self.peer, request, self.append_timeout)
-        except (PeerUnreachable, KvnodeError):
+        except PeerUnreachable, KvnodeError:
             return False
         traced = [write for batch in request.batches for write in batch.writes if write.traceparent]
         if traced:

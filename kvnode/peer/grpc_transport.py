@@ -114,7 +114,7 @@ class _Duplex:
         try:
             while True:
                 await self._call.write(await self._outgoing.get())
-        except (grpc.RpcError, asyncio.InvalidStateError):
+        except grpc.RpcError, asyncio.InvalidStateError:
             pass  # The reader gets the same error and reports it.
 
     async def _read(self) -> None:

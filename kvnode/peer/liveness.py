@@ -97,7 +97,7 @@ class Liveness(Subsystem):
         request = failure_detection_pb2.ProbeRequest(target=target)
         try:
             response = await self.transport.call(helper, request, self.probe_timeout * 1.5)
-        except (PeerUnreachable, KvnodeError):
+        except PeerUnreachable, KvnodeError:
             return
         self.detector.on_probe_result(helper, target, response.alive, self.driver.loop.time())
         self.tick()
@@ -114,7 +114,7 @@ class Liveness(Subsystem):
         probe = failure_detection_pb2.ProbeRequest(target=request.target)
         try:
             response = await self.transport.call(request.target, probe, self.probe_timeout)
-        except (PeerUnreachable, KvnodeError):
+        except PeerUnreachable, KvnodeError:
             return failure_detection_pb2.ProbeResponse(alive=False)
         return failure_detection_pb2.ProbeResponse(alive=response.alive)
 
@@ -137,7 +137,7 @@ class Liveness(Subsystem):
     async def _gossip_with(self, peer: NodeName, request: Any) -> None:
         try:
             response = await self.transport.call(peer, request, GOSSIP_TIMEOUT)
-        except (PeerUnreachable, KvnodeError):
+        except PeerUnreachable, KvnodeError:
             return
         self.gossip.on_exchange_response(peer, response, self.driver.loop.time())
 

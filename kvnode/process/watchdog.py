@@ -11,7 +11,6 @@ import asyncio
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import TypeVar
 
 from kvnode.process.sd_notify import SystemdNotifier
 from kvnode.runtime.worker import Worker
@@ -28,10 +27,8 @@ REPLAY_STEP_MAX: Seconds = 30.0
 _RECORDS_PER_CLOCK_CHECK = 64
 """A record can be a megabyte, and even a slow disk must read this many within `REPLAY_STEP_MAX`."""
 
-R = TypeVar("R")
 
-
-def report_replay_progress(
+def report_replay_progress[R](
     records: Iterable[R], notifier: SystemdNotifier, clock: Callable[[], Seconds] = time.monotonic
 ) -> Iterator[R]:
     """Yield the WAL records, reporting progress and extending systemd's start timeout along the way."""

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from kvnode.errors import KvnodeError
 
-T_contra = TypeVar("T_contra", contravariant=True)
 
-
-class Waiter(Protocol[T_contra]):
+class Waiter[T](Protocol):
     """An object that accepts one result or error, like a future. It may have been abandoned.
 
     The protocol cores only store it as a token. `runtime.waiters.resolve` completes it.
     """
 
     def done(self) -> bool: ...
-    def set_result(self, result: T_contra, /) -> None: ...
+    def set_result(self, result: T, /) -> None: ...
     def set_exception(self, error: KvnodeError, /) -> None: ...

@@ -13,7 +13,6 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import TypeVar
 
 from kvnode.errors import CorruptRow
 from kvnode.protocol.placement.cluster_map import ClusterMap
@@ -33,8 +32,6 @@ from kvnode.space.accounting import Space
 from kvnode.storage.disk import Disk, DiskFailed, OutOfSpace, retry_if_full
 from kvnode.storage.store import Store
 from kvnode.types import Shard, Span
-
-T = TypeVar("T")
 
 SLICE_WORK = 1_000
 """The work of the rows or events that one iteration of the event loop copies."""
@@ -188,7 +185,7 @@ class SplitCopy:
         except OutOfSpace as error:
             self._failure = OutOfSpace(str(error))
 
-    def _paced(self, items: Iterable[T]) -> Iterable[T]:
+    def _paced[T](self, items: Iterable[T]) -> Iterable[T]:
         return self._storage.pacer.on_thread(items, lambda: self.is_urgent or self._storage.flusher.is_behind)
 
     async def divide_events(self) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TypeVar
 
 from kvnode.codec.messages import Command
 from kvnode.routing.operation import Operation, Proposal, Services
@@ -11,10 +10,8 @@ from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.apply_result import ApplyResult
 from kvnode.shard.replica import Replica
 
-T = TypeVar("T")
 
-
-async def result_of(operation: Operation[T]) -> T:
+async def result_of[T](operation: Operation[T]) -> T:
     """Run an operation, and return its result or raise its error. Cancelling the task cancels it."""
     future: asyncio.Future[T] = operation.services.driver.loop.create_future()
     operation.start(future)

@@ -11,7 +11,6 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Generic, TypeVar
 
 from kvapi.v1.members_pb2 import ChangeRequest, ChangeResponse
 from kvnode.errors import (
@@ -35,9 +34,7 @@ ATTEMPT_TIMEOUT: Seconds = 2.0
 """The timeout of one attempt. A leader that takes longer may be frozen and may already have a successor."""
 
 
-Request = TypeVar("Request")
-Response = TypeVar("Response")
-Send = Callable[
+type Send[Request, Response] = Callable[
     [NodeName, Request, Seconds, SpanContext | None, Callable[[Response | BaseException], None]], Step
 ]
 """Starts one attempt: `send(node, request, deadline, span, callback)`. The node may be this node.
@@ -46,7 +43,7 @@ The callback receives the response or an exception.
 """
 
 
-class LeaderClient(Generic[Request, Response]):
+class LeaderClient[Request, Response]:
     """Finds the leader of a shard and calls it."""
 
     def __init__(
@@ -115,7 +112,7 @@ class LeaderClient(Generic[Request, Response]):
             self._hints.pop(shard, None)
 
 
-class LeaderCall(Generic[Request, Response]):
+class LeaderCall[Request, Response]:
     """One request, through all of its attempts."""
 
     def __init__(
@@ -229,7 +226,7 @@ def is_retried(error: KvnodeError) -> bool:
     return error.transient or isinstance(error, (Overloaded, DeadlineExpired))
 
 
-def _complete(future: asyncio.Future[Response], outcome: Response | BaseException) -> None:
+def _complete[Response](future: asyncio.Future[Response], outcome: Response | BaseException) -> None:
     if future.done():
         return
     if isinstance(outcome, BaseException):

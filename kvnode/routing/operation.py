@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import structlog
 from google.protobuf.message import Message as LibraryMessage
@@ -72,8 +72,6 @@ from kvnode.types import Change, Index, NodeName, Seconds, Shard
 
 logger = structlog.get_logger(__name__)
 
-R = TypeVar("R")
-T = TypeVar("T")
 
 DEADLINE_TOLERANCE: Final[Seconds] = 0.05
 """A cancellation this close to the deadline counts as a timeout, because timers are imprecise."""
@@ -128,7 +126,7 @@ class Services:
         self.activity = activity
 
 
-class Operation(Expiring, Generic[R]):
+class Operation[R](Expiring):
     """A request, or a part of one, that is in progress. `R` is the type of its result.
 
     A subclass implements `advance`, which starts one step or calls `finish`. Its methods may raise a
@@ -292,7 +290,7 @@ class Operation(Expiring, Generic[R]):
         )
         self._after_forward = then
 
-    def wait(self, wait: Callable[[], Awaitable[T]], then: Callable[[T], None] | None = None) -> None:
+    def wait[T](self, wait: Callable[[], Awaitable[T]], then: Callable[[T], None] | None = None) -> None:
         """Await `wait()` in a task. Then call `then` with its result, or else `advance`."""
         self.services.driver.hurry()  # A deferred entry may release the lock that this operation waits for.
         self._step = self.services.driver.loop.create_task(deliver(wait, partial(self.resume, then)))
@@ -323,7 +321,7 @@ class Operation(Expiring, Generic[R]):
         self._stop_expecting()
         self.resume(None, None)
 
-    def defers_response(self, then: Callable[[T], None], result: T) -> bool:
+    def defers_response[T](self, then: Callable[[T], None], result: T) -> bool:
         """Return False if the response may be built now. Otherwise call `then(result)` in a later turn.
 
         One commit may complete many writes. They have taken effect, so this wait ignores the deadline.
@@ -377,13 +375,13 @@ class Operation(Expiring, Generic[R]):
         """Wait until the shard has a leader, and then plan again."""
         self.wait(partial(self.services.router.leader, plan.shard, self.context, plan.for_write))
 
-    def run(self, operation: Operation[T], then: Callable[[T], None]) -> None:
+    def run[T](self, operation: Operation[T], then: Callable[[T], None]) -> None:
         """Run another operation as a step of this one, and call `then` with its result."""
         self._step = operation
         operation.splits = self.splits
         operation.start(Callback(partial(self.resume, then)))
 
-    def resume(self, then: Callable[[T], None] | None, outcome: T | BaseException) -> None:
+    def resume[T](self, then: Callable[[T], None] | None, outcome: T | BaseException) -> None:
         """Continue after a step with `then(outcome)` or `advance`, or fail if `outcome` is an exception."""
         if self._is_done:
             return
@@ -651,7 +649,7 @@ class Proposal(Operation[ApplyResult]):
         self.fail(error)
 
 
-class AtLeader(Operation[R | bytes]):
+class AtLeader[R](Operation[R | bytes]):
     """A repeatable request for the shard's leader. On other nodes, the result is the serialized response."""
 
     def __init__(
@@ -689,7 +687,7 @@ class FindLeader(AtLeader[Replica]):
         self.finish(replica)
 
 
-class Callback(Generic[T]):
+class Callback[T]:
     """A `Waiter` that passes its result or exception to a function."""
 
     def __init__(self, function: Callable[[T | KvnodeError], None]) -> None:

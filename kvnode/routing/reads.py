@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from kvnode import limits
 from kvnode.codec.messages import (
@@ -27,13 +27,11 @@ from kvnode.shard.row_layout import DATA, RowSet
 from kvnode.shard.version import Version
 from kvnode.types import SESSION, STRONG, Index, NodeName, Shard
 
-R = TypeVar("R")
-
 SESSION_WAIT_SHARE: Final = 0.5
 """The fraction of the remaining time that a replica waits to catch up with a session before it forwards."""
 
 
-class ShardRead(Operation[R]):
+class ShardRead[R](Operation[R]):
     """A read of one shard. It follows the planner until a replica may serve it or it must be forwarded."""
 
     def __init__(self, services: Services, context: RequestContext, read: Read) -> None:

@@ -18,7 +18,7 @@ from __future__ import annotations
 import struct
 from collections import deque
 from collections.abc import Iterable, Iterator
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from google.protobuf.message import Message
 
@@ -26,8 +26,6 @@ from kvnode import limits
 from kvnode.runtime.driver import Driver
 from kvnode.shard.row_validation import readable
 from kvnode.storage.records import NodeRecord
-
-Event = TypeVar("Event", bound=Message)
 
 NUMBER = struct.Struct(">Q")
 
@@ -42,7 +40,7 @@ class Kind(NamedTuple):
     """The key prefix in the store. The sequence number follows it."""
 
 
-class DurableRing(Generic[Event]):
+class DurableRing[Event: Message]:
     """A ring of events of one kind. A flush writes `rows()` and then calls `on_flushed`."""
 
     def __init__(

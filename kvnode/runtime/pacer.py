@@ -11,14 +11,11 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from typing import TypeVar
 
 from kvnode.observability.stages import Clock
 from kvnode.storage.io_budget import IoBudget
 from kvnode.storage.store import YIELD_S
 from kvnode.types import Seconds
-
-T = TypeVar("T")
 
 BACKUP_SHARE = 0.08
 FLUSH_SHARE = 0.1
@@ -63,7 +60,7 @@ class Pacer:
         waited = now - began - COUNTED_MAX
         return max(self._budget.rest_after(waited) if waited > 0 else 0.0, self._free_at - now)
 
-    async def on_loop(self, slices: Iterable[T], *, is_urgent: bool = False) -> AsyncIterator[T]:
+    async def on_loop[T](self, slices: Iterable[T], *, is_urgent: bool = False) -> AsyncIterator[T]:
         """Yield the items of `slices` on the event loop, and pause after producing each one."""
         began = self._clock()
         for item in slices:
@@ -71,7 +68,7 @@ class Pacer:
             yield item
             began = self._clock()
 
-    def on_thread(self, items: Iterable[T], is_urgent: Callable[[], bool]) -> Iterator[T]:
+    def on_thread[T](self, items: Iterable[T], is_urgent: Callable[[], bool]) -> Iterator[T]:
         """Yield `items` on a worker thread, with blocking pauses. The consumer's time is charged too."""
         began = self._clock()
         for count, item in enumerate(items):

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from kvnode.invariant import InvariantViolated
-
-T = TypeVar("T")
 
 
 class Step(Protocol):
@@ -33,7 +31,7 @@ class BackgroundTasks:
     def __len__(self) -> int:
         return len(self._tasks)
 
-    def start(self, coroutine: Coroutine[object, None, T], name: str) -> asyncio.Task[T] | None:
+    def start[T](self, coroutine: Coroutine[object, None, T], name: str) -> asyncio.Task[T] | None:
         """Run a coroutine in a new task. If the group is closed, discard the coroutine and return None."""
         if self.closed:
             coroutine.close()
@@ -64,7 +62,7 @@ class BackgroundTasks:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
 
-async def deliver(wait: Callable[[], Awaitable[T]], callback: Callable[[T | BaseException], None]) -> None:
+async def deliver[T](wait: Callable[[], Awaitable[T]], callback: Callable[[T | BaseException], None]) -> None:
     """Await `wait()`, and pass its result or exception to `callback` before any other code runs.
 
     If the task is cancelled, `callback` is not called.

@@ -5,15 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 from kvnode.errors import KvnodeError
 from kvnode.protocol.waiter import Waiter
 from kvnode.runtime.waiters import resolve
 from kvnode.shard.waiters import ShardWaiters
 from kvnode.types import Seconds
-
-T = TypeVar("T")
 
 
 class Timer:
@@ -38,7 +35,7 @@ class Timer:
         self._handle.cancel()
 
 
-async def wait_for_outcome(
+async def wait_for_outcome[T](
     future: asyncio.Future[T], until: Seconds, on_timeout: Callable[[], T | KvnodeError]
 ) -> T:
     """Await `future`. At `until`, resolve it with the result or `KvnodeError` that `on_timeout` returns."""
@@ -46,7 +43,7 @@ async def wait_for_outcome(
         return await future
 
 
-def _resolve_on_timeout(future: asyncio.Future[T], on_timeout: Callable[[], T | KvnodeError]) -> None:
+def _resolve_on_timeout[T](future: asyncio.Future[T], on_timeout: Callable[[], T | KvnodeError]) -> None:
     if not future.done():
         resolve(future, on_timeout())
 

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from kvnode.errors import KvnodeError
 from kvnode.protocol.waiter import Waiter
 
-T = TypeVar("T")
 
-
-def resolve(waiter: Waiter[T] | None, outcome: T | KvnodeError) -> None:
+def resolve[T](waiter: Waiter[T] | None, outcome: T | KvnodeError) -> None:
     """Complete a waiter, unless it is None or done. A `KvnodeError` is delivered as an exception."""
     if waiter is None or waiter.done():
         return
@@ -21,7 +18,7 @@ def resolve(waiter: Waiter[T] | None, outcome: T | KvnodeError) -> None:
         waiter.set_result(outcome)
 
 
-class Collector(Generic[T]):
+class Collector[T]:
     """A waiter that gathers `count` results for a peer's request. Those results are never exceptions."""
 
     __slots__ = ("_missing", "_on_complete", "_results")

@@ -8,16 +8,15 @@ from collections.abc import Callable
 from functools import partial
 from queue import SimpleQueue
 from threading import Thread
-from typing import Any, ParamSpec, Protocol, TypeVar
-
-P = ParamSpec("P")
-R = TypeVar("R")
+from typing import Any, Protocol
 
 
 class Worker(Protocol):
     """Runs functions one at a time, off the event loop. The simulator has its own implementation."""
 
-    def submit(self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[R]:
+    def submit[**P, R](
+        self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs
+    ) -> asyncio.Future[R]:
         """Queue a function and return a future for its result. Functions run in submission order."""
         ...
 
@@ -39,7 +38,9 @@ class ThreadWorker:
         self._thread = Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 
-    def submit(self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[R]:
+    def submit[**P, R](
+        self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs
+    ) -> asyncio.Future[R]:
         """Queue a function for the thread, and return a future for its result."""
         future: asyncio.Future[R] = self._loop.create_future()
         self._jobs.put((future, partial(function, *args, **kwargs)))

@@ -17,7 +17,7 @@ import asyncio
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from kvnode import limits
 from kvnode.invariant import InvariantViolated
@@ -26,8 +26,6 @@ from kvnode.observability.tally import Tally
 from kvnode.scheduling.fair_queue import FairQueue, Job
 from kvnode.shard.budget import WorkMeter
 from kvnode.types import Seconds
-
-T = TypeVar("T")
 
 DEBT_TURNS_MAX: Final = 8
 """The short iterations that follow an expensive start. A heartbeat or a commit takes several iterations."""
@@ -175,7 +173,7 @@ class Scheduler:
         self.defer(flow, kind, grant, timeline)
         return turn
 
-    def run(
+    def run[T](
         self, flow: str, kind: str, job: Callable[[], T], timeline: Timeline = UNTIMED
     ) -> asyncio.Future[T]:
         """Return a future for the outcome of `job`, which runs as soon as `has_work_budget` is true.
@@ -285,7 +283,7 @@ class Scheduler:
         self._meter.total += 1
 
 
-def _complete(outcome: asyncio.Future[T], job: Callable[[], T]) -> None:
+def _complete[T](outcome: asyncio.Future[T], job: Callable[[], T]) -> None:
     try:
         if not outcome.done():
             outcome.set_result(job())

@@ -14,7 +14,7 @@ The driver calls the replica's `on_<event>(..., now)` methods and then drains `r
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 from kvnode.errors import KvnodeError
 from kvnode.protocol.raft.messages import OutgoingRequest, OutgoingResponse
@@ -22,13 +22,11 @@ from kvnode.protocol.waiter import Waiter
 from kvnode.shard.superseded import Settled
 from kvnode.types import Entry, HardState, Index, NodeName, Seconds, Term, Value
 
-T = TypeVar("T")
-
 
 class Reply:
     """The result or `KvnodeError` for the local request that is identified by `token`."""
 
-    def __init__(self, token: Waiter[T] | None, result: T | KvnodeError) -> None:
+    def __init__[T](self, token: Waiter[T] | None, result: T | KvnodeError) -> None:
         # One list holds replies of all types, so only the constructor can check that the two match.
         self.token: Waiter[Any] | None = token  # type: ignore[explicit-any]
         self.result: object = result

@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from kvapi.v1 import replication_pb2
 from kvnode import limits, rules
@@ -56,8 +56,6 @@ from kvnode.shard.staleness import StalenessTracker
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.waiters import ShardWaiters
 from kvnode.types import Change, Entry, HardState, Hlc, Index, NodeName, Origin, Seconds, Shard, Term
-
-T = TypeVar("T")
 
 UNKNOWN_AFTER: Final[Seconds] = 2.0
 """The time after which a deposed leader reports the outcome of its pending proposals as unknown."""
@@ -917,7 +915,7 @@ class Replica:
         )
 
 
-def _drained(queue: list[T]) -> tuple[T, ...]:
+def _drained[T](queue: list[T]) -> tuple[T, ...]:
     if not queue:
         return _NOTHING
     taken = tuple(queue)

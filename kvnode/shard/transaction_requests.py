@@ -8,7 +8,6 @@ and then gets the recorded outcome (invariant 9).
 from __future__ import annotations
 
 from collections.abc import Generator
-from typing import TypeVar
 
 from kvnode.codec.messages import (
     Command,
@@ -44,8 +43,7 @@ from kvnode.shard.prepared_transactions import vote_of
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.transaction_table import AlreadyResolved, Locked, Vote
 
-Answer = TypeVar("Answer")
-Steps = Generator[Locks | Command | None, ApplyResult, Answer]
+type Steps[Answer] = Generator[Locks | Command | None, ApplyResult, Answer]
 """The steps of a handler.
 
 - `Locks`: wait until no other transaction holds a conflicting lock, and the shard has prepare capacity.
@@ -185,7 +183,7 @@ def resolve(request: ResolveRequest, machine: StateMachine) -> Steps[ResolveResp
     return ResolveResponse()
 
 
-def _expect(result: ApplyResult, kind: type[Answer]) -> Answer:
+def _expect[Answer](result: ApplyResult, kind: type[Answer]) -> Answer:
     """Return an entry's result after checking that it has the expected type."""
     invariant(isinstance(result, kind), "expected %s, got %s", kind, type(result))
     assert isinstance(result, kind)

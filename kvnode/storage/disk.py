@@ -25,12 +25,10 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from kvcommon import portable
 from kvnode.invariant import invariant
-
-T = TypeVar("T")
 
 SECTOR_SIZE_BYTES: Final = 512
 """The smallest unit that disks write atomically. Disks with larger sectors also satisfy the model."""
@@ -172,7 +170,7 @@ def release_retained(disk: Disk) -> bool:
     return bool(names)
 
 
-def retry_if_full(disk: Disk, transaction: Callable[[], T]) -> T:
+def retry_if_full[T](disk: Disk, transaction: Callable[[], T]) -> T:
     """Run a transaction of the store. If it does not fit, release the retained segments and run it again.
 
     The failure itself helps too, because it makes the pages that the previous transaction freed usable.

@@ -179,7 +179,7 @@ class Probe:
                 return
         try:
             self._scan(root, root + span.start, root + span.end, span.reverse)
-        except (IndexError, RecursionError):
+        except IndexError, RecursionError:
             return
 
     def _begin(self, rows_max: int, work_max: int, keys_only: bool) -> None:

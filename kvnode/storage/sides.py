@@ -50,7 +50,7 @@ def read_record(env: Any, directory: str) -> tuple[int, list[Shard]]:
         try:
             with env.begin() as txn:
                 stored = txn.get(key, b"")
-        except (lmdb.CorruptedError, lmdb.PageNotFoundError):
+        except lmdb.CorruptedError, lmdb.PageNotFoundError:
             has_corrupt_page = True
         else:
             if checksums.is_intact(key, stored):

@@ -327,7 +327,7 @@ class LmdbStore:
         self.are_sides_known = False
         try:
             self._read_sides()
-        except (Corrupt, DiskFailed):
+        except Corrupt, DiskFailed:
             if not (is_read_only and may_lack_sides):
                 self.close()
                 raise
@@ -512,7 +512,7 @@ class LmdbStore:
         self._changes.add(key, old, -1)
         if not checksums.is_key_intact(key, old):
             self._reader.record_corruption(sides.mark_after(cursor, key), sides.MARKER)
-        return old
+        return old  # type: ignore[no-any-return]  # mypy narrows it to the cursor's Any.
 
     def _change_long(
         self, txn: lmdb.Transaction, cursor: Any, root: bytes, key: bytes, value: bytes | None
@@ -787,7 +787,7 @@ class LmdbStore:
             parts.clear()  # In Python 3.12, a generator closed before its start keeps its arguments.
             txn.abort()
 
-    def _compare_with_digest(self, txn: Any, root: bytes, sums: Sums) -> Generator[Row, None, None]:
+    def _compare_with_digest(self, txn: Any, root: bytes, sums: Sums) -> Generator[Row]:
         """Yield no rows, but raise `CorruptRow` if the rows in `sums` are not those that were written."""
         try:
             # A corrupt key of another shard could misdirect a plain lookup.

@@ -21,7 +21,7 @@ import structlog
 from kvnode.codec.messages import DecideResponse, ForgetCommand
 from kvnode.errors import KvnodeError, Unavailable
 from kvnode.protocol.two_phase_commit.messages import NotSent, Request, Response, ShardRequest
-from kvnode.protocol.two_phase_commit.push import Result, Steps, force_decision, push, resend_commit
+from kvnode.protocol.two_phase_commit.push import Steps, force_decision, push, resend_commit
 from kvnode.routing.leader_client import LeaderClient
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.tasks import BackgroundTasks
@@ -179,7 +179,7 @@ class Pushes:
             participants=list(end.unresolved),
         )
 
-    async def _drive(self, steps: Steps[Result]) -> Result:
+    async def _drive[Result](self, steps: Steps[Result]) -> Result:
         response: Response | list[Response | BaseException] | None = None
         while True:
             try:

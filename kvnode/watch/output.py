@@ -6,7 +6,7 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from kvnode.errors import KvnodeError
 from kvnode.runtime.response_memory import Sender, StreamClaim
@@ -18,10 +18,9 @@ if TYPE_CHECKING:
 
 ROUND_SIZE_BYTES_MAX: Final = 256 * 1024
 """The bytes that a stream is given at once, which bounds the memory for a client that never reads."""
-T = TypeVar("T")
 
 
-class StreamOutput(Generic[T]):
+class StreamOutput[T]:
     """The sending side of a stream whose watches have the type `T`. The `WatchManager` serves it.
 
     Nothing is produced until the client has taken the previous responses and the node has memory for more.

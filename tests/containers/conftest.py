@@ -21,8 +21,8 @@ def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
     """Yield an engine that has only the image `base`."""
     if reason := skip_reason():
         pytest.skip(f"cannot run containers: {reason}")
-    if sys.version_info[:2] != (3, 11):
-        pytest.skip("the compiled wheel fits the image only if the tests run on Python 3.11")
+    if sys.version_info[:2] != (3, 14):
+        pytest.skip("the compiled wheel fits the image only if the tests run on Python 3.14")
     with start_engine_with_base(tmp_path_factory.mktemp("engine")) as engine:
         yield engine
 
@@ -52,7 +52,7 @@ def build_log(engine: Engine, clone: Path, build: str) -> str:
     dist = clone / "dist"
     dist.mkdir()
     wheel = Path(shutil.copy(stage.compiled_wheel(), dist))
-    for unfit in (wheel.name.replace("cp311", "cp310"), wheel.name.replace(__version__, "0.0.1")):
+    for unfit in (wheel.name.replace("cp314", "cp313"), wheel.name.replace(__version__, "0.0.1")):
         shutil.copy(wheel, dist / unfit)
     (clone / "deploy/compose/secret.key").touch()
     return engine.run(build, clone, online=True)

@@ -20,12 +20,13 @@ from pathlib import Path
 
 from tests.support import harness
 from tests.support.source_files import ROOT
+from tools import interpreter
 
 SUITE = "bookworm"
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}:/usr/sbin:/sbin:{ROOT}/build/tools/bin"
 PROGRAMS = (
     *("podman", "runc", "catatonit", "debootstrap", "docker-compose", "iptables", "ip", "unshare", "nsenter"),
-    *("/usr/lib/podman/netavark", "/usr/lib/podman/aardvark-dns", "curl"),
+    *("/usr/lib/podman/netavark", "/usr/lib/podman/aardvark-dns", "curl", "micromamba"),
 )
 TIMEOUT_S = 1200.0
 """The time limit of one command. On a very busy machine, debootstrap takes ten minutes."""
@@ -65,7 +66,8 @@ exec catatonit -P
 """
 _DEBOOTSTRAP = """
 mkdir "$1/tree"; mount -t tmpfs -o mode=755 tmpfs "$1/tree"
-debootstrap --variant=minbase --include=python3,python3-venv "$2" "$1/tree"
+debootstrap --variant=minbase --include=ca-certificates "$2" "$1/tree"
+cp -a "$1/python/." "$1/tree/usr/local"
 rm -rf "$1"/tree/var/cache/apt/archives/*.deb
 tar -C "$1/tree" --one-file-system -cf "$1/base.tar" .
 """
@@ -82,12 +84,13 @@ def skip_reason() -> str:
 
 
 def base_archive(scratch: Path) -> Path:
-    """Return the cached root file system of a minimal Debian with Python. No registry is needed for it."""
-    archive = ROOT / "build" / f"debian-{SUITE}.tar"
+    """Return the cached root file system of Debian with Python in /usr/local, built without a registry."""
+    archive = ROOT / "build" / f"debian-{SUITE}-python-{interpreter.VERSION}.tar"
     archive.parent.mkdir(exist_ok=True)
     with archive.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not archive.exists():
+            interpreter.install(scratch / "python", "/usr/local")
             command = [*_UNSHARE, "sh", "-euc", _DEBOOTSTRAP, "sh", scratch, SUITE]
             subprocess.run(command, env=os.environ | {"PATH": PATH}, check=True, timeout=TIMEOUT_S)
             shutil.move(scratch / "base.tar", archive.with_suffix(".part"))

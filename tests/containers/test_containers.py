@@ -37,7 +37,7 @@ def test_image_tags_name_the_current_version() -> None:
 
 @pytest.mark.smoke
 def test_build_installs_the_wheel_that_fits(host: Engine, build_log: str) -> None:
-    assert f"installing the compiled wheel dist/kvnode-{__version__}-cp311-" in build_log
+    assert f"installing the compiled wheel dist/kvnode-{__version__}-cp314-" in build_log
     check = "/opt/kvnode/bin/python -c 'import kvnode; print(kvnode.is_compiled())'"
     assert host.run(f'{SHELL} kvnode -c "{check}"') == "True\n"
 
@@ -66,7 +66,7 @@ def test_image_has_pinned_dependencies_with_bytecode(host: Engine) -> None:
         f"kvnode=={__version__}"
     }
     sources = [Path(file) for file in files if file.endswith(".py")]
-    assert {f"{file.parent}/__pycache__/{file.stem}.cpython-311.pyc" for file in sources} <= files
+    assert {f"{file.parent}/__pycache__/{file.stem}.cpython-314.pyc" for file in sources} <= files
 
 
 def test_image_has_no_build_tools_or_secrets(host: Engine) -> None:

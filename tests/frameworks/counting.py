@@ -7,9 +7,7 @@ import multiprocessing
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class Blocking:
@@ -25,7 +23,7 @@ class Blocking:
         return lambda *args, **kwargs: self._runner.run(method(*args, **kwargs))
 
 
-def in_threads(function: Callable[[], T], calls: int) -> list[T]:
+def in_threads[T](function: Callable[[], T], calls: int) -> list[T]:
     """Call a function from eight threads, and return all results."""
     with ThreadPoolExecutor(8) as threads:
         return list(threads.map(lambda _: function(), range(calls)))
@@ -47,7 +45,7 @@ def in_parent_and_children(function: Callable[[], object], children: int) -> Non
                 process.kill()
 
 
-def during(fault: Callable[[], object], function: Callable[[], T]) -> list[T]:
+def during[T](fault: Callable[[], object], function: Callable[[], T]) -> list[T]:
     """Call a function in four threads before, during and after a fault, and return all results."""
     started = threading.Event()
     injected = threading.Event()

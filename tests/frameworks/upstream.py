@@ -29,8 +29,6 @@ def upstream_tests(name: str, folder: str = "tests") -> Path:
             subprocess.run([sys.executable, "-m", "pip", *download, f"{name}=={version(name)}"], check=True)
             with tarfile.open(next(Path(directory).glob("*.tar.gz"))) as archive:
                 members = [member for member in archive if member.name.startswith(f"{release}/{folder}/")]
-                # Python has the filters only since 3.11.4.
-                archive.extraction_filter = getattr(tarfile, "data_filter", None)
                 archive.extractall(directory, members)
             Path(directory, release).rename(CACHE / release)
     return CACHE / release / folder

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from kvnode.protocol.eventual.write import Write
 
@@ -16,10 +16,7 @@ class Sent(Protocol):
     kind: str
 
 
-MessageT = TypeVar("MessageT", bound=Sent)
-
-
-def select_messages(network: Iterable[MessageT], words: Sequence[str]) -> list[MessageT]:
+def select_messages[MessageT: Sent](network: Iterable[MessageT], words: Sequence[str]) -> list[MessageT]:
     """Return the messages that match selectors such as "1->2", "1->*" or "all", and optional kinds."""
     links = [word for word in words if "->" in word]
     kinds = [word for word in words if "->" not in word and word != "all"]

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives import serialization
@@ -37,10 +37,9 @@ CUSTOM_KINDS = {
 """The API group of each kind that an operator would define. The definitions here accept any fields."""
 
 Object = dict[str, Any]
-T = TypeVar("T")
 
 
-def until(probe: Callable[[], T], what: str) -> T:
+def until[T](probe: Callable[[], T], what: str) -> T:
     """Poll `probe` until it returns a true value, and return that value. It pauses between probes."""
 
     def probe_or_pause() -> T:
@@ -132,7 +131,7 @@ class ControlPlane:
         def succeeds() -> bool:
             try:
                 self.request("GET", path)
-            except (OSError, ApiError):
+            except OSError, ApiError:
                 return False
             return True
 

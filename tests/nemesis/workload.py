@@ -15,7 +15,7 @@ import time
 import traceback
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import grpc
 
@@ -25,8 +25,6 @@ from kvctl.playground.cluster import Playground
 from tests.sim.history import Outcome
 
 from .record import History, Op, Recorder
-
-T = TypeVar("T")
 
 TIMEOUTS_S = (0.3, 1.0, 1.0, 3.0, 5.0)
 FINAL_TIMEOUT_S = 20.0
@@ -165,7 +163,7 @@ class Workload:
         """Record the invocation of an operation."""
         return self.recorder.invoke(self.name, client, op, key, value, **facts)
 
-    async def record_outcome(
+    async def record_outcome[T](
         self,
         op: Op,
         call: Awaitable[T],

@@ -44,7 +44,7 @@ def venv(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="the oldest releases have no wheels for this Python")
+@pytest.mark.skipif(sys.version_info >= (3, 15), reason="the oldest releases have no wheels for this Python")
 def test_installed_versions_are_the_lower_bounds(venv: Path) -> None:
     """Otherwise the other tests would not show that the bounds are right."""
     found = importlib.metadata.distributions(path=[str(next(venv.glob("lib/*/site-packages")))])

@@ -48,6 +48,27 @@ def test_environment_has_no_installer(stage: Path) -> None:
 
 
 @pytest.mark.smoke
+def test_package_has_its_own_python_of_the_projects_version(stage: Path) -> None:
+    """Debian 12 and 13 have no Python that is new enough. The user's packages must not replace ours."""
+    script = (
+        "import os, platform, site, sqlite3, ssl; "
+        "print(platform.python_version().rpartition('.')[0], site.ENABLE_USER_SITE, os.__file__)"
+    )
+    version, has_user_site, library = wheels.run(python_of(stage), "-B", "-c", script).split()
+    assert version == (ROOT / ".python-version").read_text().strip()
+    assert has_user_site == "False"
+    assert Path(library).is_relative_to(stage)
+    assert "python" not in wheels.run("dpkg-deb", "--field", deb.package(), "Depends")
+    assert {"openssl", "python"} <= {each.name for each in (stage / "opt/kvnode/share/licenses").iterdir()}
+
+
+def test_packaged_python_trusts_the_systems_certificate_authorities(stage: Path) -> None:
+    script = "import ssl; print(ssl.get_default_verify_paths().openssl_cafile)"
+    authorities = stage / wheels.run(python_of(stage), "-B", "-c", script).lstrip("/")
+    assert authorities.readlink() == Path("/etc/ssl/certs/ca-certificates.crt")
+
+
+@pytest.mark.smoke
 def test_packaged_node_is_compiled_and_packaged_kvctl_sees_it(stage: Path, node: Playground) -> None:
     kvctl = [python_of(stage), "-I", "-B", "-m", "kvctl", "--endpoints", node.endpoints[0]]
     wheels.run(*kvctl, "put", "greeting", "hello")

@@ -95,7 +95,7 @@ def test_second_build_in_a_clone_leaves_out_deleted_modules(clone: Path, tmp_pat
     assert set(ZipFile(first).namelist()) - set(ZipFile(second).namelist()) == {"kvnode/deleted.py"}
 
 
-@pytest.mark.parametrize("python", ["3.11", "3.14"])
+@pytest.mark.parametrize("python", ["3.14", "3.15"])
 @pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
 def test_every_dependency_has_a_wheel_for_the_released_platforms(
     python: str, machine: str, tmp_path: Path

@@ -75,7 +75,7 @@ def test_wheel_metadata_matches_pyproject(name: str) -> None:
         (ROOT / ("pyproject.toml" if name == "kvnode" else "client/pyproject.toml")).read_text()
     )["project"]
     assert metadata["Version"] == wheels.version()
-    assert metadata["Requires-Python"] == ">=3.11"
+    assert metadata["Requires-Python"] == ">=3.14"
     assert metadata["Description-Content-Type"] == "text/markdown"
     assert str(metadata.get_payload()).startswith(f"# {project['name']}\n")
     wanted = {Requirement(requirement) for requirement in project["dependencies"]}

@@ -53,7 +53,7 @@ def rows_of(data: bytes) -> dict[bytes, Row]:
             chunk.ttls_ms,
             has_lease,
         )
-        rows.update(zip(chunk.keys, map(Row, *columns), strict=True))
+        rows.update(zip(chunk.keys, map(Row, *columns, strict=True), strict=True))
     return rows
 
 

@@ -27,7 +27,7 @@ from tests.sim.network import LinkQuality
 from tests.sim.trace_hash import checker_disabled
 
 FILE = Path(__file__).with_suffix(".json")
-PYTHON = (3, 11)
+PYTHON = (3, 14)
 """The version whose lines the file has. Later ones count the lines of comprehensions differently."""
 TOLERANCE = 0.05
 REQUESTS = 48

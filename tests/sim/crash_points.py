@@ -496,7 +496,7 @@ def run_point(point: Point) -> Outcome:
         crash_run = CrashRun(loop, trace, outcome)
         try:
             await crash_run.run()
-        except (KvnodeError, PeerUnreachable):
+        except KvnodeError, PeerUnreachable:
             pass  # The violation has already been recorded.
         finally:
             world = crash_run.world

@@ -29,15 +29,13 @@ from asyncio import events
 from collections import Counter, deque
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, NoReturn, ParamSpec, TypeVar, TypeVarTuple, Unpack
+from typing import Any, NoReturn, TypeVarTuple, Unpack
 
 from .scheduler import SWEEP_TASKS as SWEEP_TASKS
 from .scheduler import Group as Group
 from .scheduler import Scheduler, exponential
 from .scheduler import current_group as current_group
 
-_T = TypeVar("_T")
-_P = ParamSpec("_P")
 _Ts = TypeVarTuple("_Ts")
 
 STEPS_MAX = 20_000_000
@@ -93,12 +91,14 @@ class SimulatedWorker:
         self.slow_s_mean = 0.0
         """The mean extra latency of each call, which simulates a slow disk."""
 
-    def submit(self, function: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs) -> asyncio.Future[_T]:
+    def submit[**P, T](
+        self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs
+    ) -> asyncio.Future[T]:
         """Schedule a function and return its future. Functions run inline, later, in submission order."""
         if self._closed:
             raise RuntimeError("the worker is closed")
         at, end = self._loop._reserve(self._workers, self.slow_s_mean)
-        future: asyncio.Future[_T] = self._loop.create_future()
+        future: asyncio.Future[T] = self._loop.create_future()
         self._submitted.append((future, partial(function, *args, **kwargs), end))
         self._loop.call_at_true(at, self._run_next)
         return future
@@ -204,9 +204,9 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
     # ---- The asyncio interface ----
 
-    def run_in_executor(
-        self, executor: Any, func: Callable[[Unpack[_Ts]], _T], *args: *_Ts
-    ) -> asyncio.Future[_T]:
+    def run_in_executor[T](
+        self, executor: Any, func: Callable[[Unpack[_Ts]], T], *args: *_Ts
+    ) -> asyncio.Future[T]:
         """Run a function inline at a random point of a simulated latency, and deliver the result at its end.
 
         A crash between the two finds the work done but unreported. No real thread is started, but each call
@@ -217,7 +217,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             size = self._executor_threads if executor is None else getattr(executor, "_max_workers", 1)
             workers = self._workers[executor] = _Workers(size)
         at, end = self._reserve(workers)
-        future: asyncio.Future[_T] = self.create_future()
+        future: asyncio.Future[T] = self.create_future()
         self.call_at_true(at, self._run_in_worker, future, end, func, args)
         return future
 
@@ -391,15 +391,15 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self.scheduler.killed_tasks.clear()
 
 
-def run(
-    main: Coroutine[Any, Any, _T] | Callable[[SimulatedLoop], Coroutine[Any, Any, _T]],
+def run[T](
+    main: Coroutine[Any, Any, T] | Callable[[SimulatedLoop], Coroutine[Any, Any, T]],
     seed: int | str,
     until: float = 86_400.0,
     *,
     steps_max: int = STEPS_MAX,
     strict: bool = True,
     **options: Any,
-) -> _T:
+) -> T:
     """Run a coroutine on a new loop and return its result.
 
     The global random generator is seeded, for libraries that use it, and automatic garbage collection is

@@ -14,12 +14,10 @@ import random
 from collections.abc import Callable, Coroutine
 from contextvars import Context, copy_context
 from heapq import heapify, heappop, heappush
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from .futures import SimulatedFuture, SimulatedTask
 from .processor import Processor
-
-_T = TypeVar("_T")
 
 SWEEP_TASKS: Final = 1_024
 """Finished tasks are released after this many new ones, which reports their unretrieved exceptions."""
@@ -93,11 +91,11 @@ class Group:
         self._context.run(_group.set, self)
         self._deferred: list[Handle] = []
 
-    def create_task(self, coro: Coroutine[Any, Any, _T], *, name: str | None = None) -> asyncio.Task[_T]:
+    def create_task[T](self, coro: Coroutine[Any, Any, T], *, name: str | None = None) -> asyncio.Task[T]:
         """Start a coroutine in this group."""
         return self._scheduler.create_task(coro, name=name, context=self._context.copy())
 
-    def run(self, function: Callable[..., _T], *args: Any) -> _T:
+    def run[T](self, function: Callable[..., T], *args: Any) -> T:
         """Call a function in this group, so that everything it schedules belongs to the group."""
         return self._context.copy().run(function, *args)
 
@@ -358,7 +356,7 @@ class Scheduler:
                     _run_in(handle.context, handle.callback, args[0])
                 else:
                     _run_in(handle.context, handle.callback, *args)
-            except (SystemExit, KeyboardInterrupt):
+            except SystemExit, KeyboardInterrupt:
                 self.ready = batch[::-1] + self.ready
                 raise
             except BaseException as error:

@@ -79,7 +79,7 @@ class Writer:
                 await self.endpoint.ask(node, kv_pb2.PutRequest(key=self.key, value=value), 0.3)
                 self._note()
                 self._last = self.world.loop.now
-            except (KvnodeError, PeerUnreachable):
+            except KvnodeError, PeerUnreachable:
                 pass
             await self.world.sleep(max(0.0, now + 0.05 - self.world.loop.now))
 

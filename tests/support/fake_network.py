@@ -12,7 +12,7 @@ import itertools
 from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import patch
 
 from kvclient import AsyncClient, parse_uri
@@ -23,10 +23,8 @@ from tests.sim.sdk_client import simulated_sdk
 from tests.sim.wire import SimulatedChannel, SimulatedServer
 from tests.support.fake_cluster import ConstantRandom, FakeCluster, FakeNode
 
-Result = TypeVar("Result")
 
-
-def run_on_fake_network(coroutine: Coroutine[Any, Any, Result]) -> Result:
+def run_on_fake_network[Result](coroutine: Coroutine[Any, Any, Result]) -> Result:
     """Run `coroutine` as `asyncio.run` does, but in virtual time."""
 
     async def main(loop: SimulatedLoop) -> Result:

@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 import pytest
@@ -30,8 +30,6 @@ from kvctl.playground.cluster import Playground
 from kvctl.remote.admin import Admin
 from kvctl.remote.probe import ClusterProbe
 from kvnode import cluster_version
-
-T = TypeVar("T")
 
 NODE_TRANSPORT = os.environ.get("KVNODE_TRANSPORT") or None
 """The transport of the nodes in these tests: "kvwire", "grpcio", or None for the default."""
@@ -116,7 +114,9 @@ def await_log(cluster: Playground, name: str, text: str, timeout_s: float = CONV
     )
 
 
-def until(probe: Callable[[], T], timeout_s: float = CONVERGENCE_TIMEOUT_S, what: str = "the condition") -> T:
+def until[T](
+    probe: Callable[[], T], timeout_s: float = CONVERGENCE_TIMEOUT_S, what: str = "the condition"
+) -> T:
     """Poll `probe` until it returns a true value, and return that value."""
     deadline = time.monotonic() + timeout_s
     while not (answer := probe()):
@@ -126,7 +126,7 @@ def until(probe: Callable[[], T], timeout_s: float = CONVERGENCE_TIMEOUT_S, what
     return answer
 
 
-async def until_async(
+async def until_async[T](
     probe: Callable[[], Awaitable[T]],
     timeout_s: float = CONVERGENCE_TIMEOUT_S,
     what: str = "the condition",

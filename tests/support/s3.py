@@ -109,7 +109,7 @@ def start_s3(host: str = "127.0.0.1") -> Iterator[S3Server]:
                     _create_bucket(ports["filer"])
                     store.put("ready", b"ready")
                     store.delete("ready")
-                except (OSError, BaseError):
+                except OSError, BaseError:
                     return False
                 return True
 

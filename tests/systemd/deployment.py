@@ -6,13 +6,11 @@ import asyncio
 import json
 import re
 from collections.abc import Awaitable, Callable, Mapping
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import kvclient
 from tests.systemd.sandbox.machine import Machine
 from tests.systemd.sandbox.network import Network
-
-T = TypeVar("T")
 
 CERTIFICATES = "/etc/example"
 """The directory on the first host that holds the certificates of all three hosts."""
@@ -116,7 +114,9 @@ class Deployment:
 
     # ---- running code on the machine ----
 
-    def with_client(self, work: Callable[[kvclient.AsyncClient], Awaitable[T]], timeout_s: float = 30.0) -> T:
+    def with_client[T](
+        self, work: Callable[[kvclient.AsyncClient], Awaitable[T]], timeout_s: float = 30.0
+    ) -> T:
         """Run `work` with a client in the machine's network, and return its result."""
 
         async def connected() -> T:

@@ -51,7 +51,7 @@ async def observe(peer: raw.Peer, stream: int, *, may_be_ignored: bool = False) 
         return outcome
     except TimeoutError:
         return "HANGS"
-    except (raw.Ended, OSError):
+    except raw.Ended, OSError:
         return await close_outcome(peer)
 
 

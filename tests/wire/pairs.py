@@ -34,7 +34,7 @@ import contextlib
 import dataclasses
 import socket
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 import grpc
 import grpc.aio
@@ -42,9 +42,8 @@ import grpc.aio
 import kvwire
 from tests.wire.clock import guard_s
 
-Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
-Handler: TypeAlias = Callable[..., Any]
-T = TypeVar("T")
+type Context = grpc.aio.ServicerContext[Any, Any]
+type Handler = Callable[..., Any]
 
 GRPCIO = "grpcio"
 SERVICE = "wire.test.Service"
@@ -106,7 +105,7 @@ stream_unary: Callable[..., grpc.RpcMethodHandler[Any, Any]] = grpc.stream_unary
 stream_stream: Callable[..., grpc.RpcMethodHandler[Any, Any]] = grpc.stream_stream_rpc_method_handler
 
 
-async def soon(awaitable: Awaitable[T]) -> T:
+async def soon[T](awaitable: Awaitable[T]) -> T:
     """Await `awaitable` under the guard timeout, so that a hang fails the test with a traceback."""
     async with asyncio.timeout(guard_s()):
         return await awaitable
@@ -121,7 +120,7 @@ async def rpc_error(awaitable: Awaitable[Any]) -> grpc.aio.AioRpcError:
     raise AssertionError(f"the call succeeded with {answer!r:.100}")
 
 
-async def collect(messages: AsyncIterable[T]) -> list[T]:
+async def collect[T](messages: AsyncIterable[T]) -> list[T]:
     """Return all messages of a stream."""
     return [message async for message in messages]
 

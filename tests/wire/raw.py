@@ -213,7 +213,7 @@ class Peer:
                 self.seen.append(frame)
                 self.inbox.append(frame)
                 self._changed.set()
-        except (asyncio.IncompleteReadError, OSError):
+        except asyncio.IncompleteReadError, OSError:
             self.ended = True
             self.writer.close()  # Close this side too, so that the other side does not wait.
         finally:

@@ -163,7 +163,7 @@ async def ping_until_closed(peer: raw.Peer, gap: float = 0.0) -> int:
             await ping(peer, answered)
             answered += 1
             await asyncio.sleep(gap)
-    except (raw.Ended, OSError):
+    except raw.Ended, OSError:
         pass
     return answered
 

@@ -14,17 +14,17 @@ from kvwire.core.protocol import H2Protocol
 
 
 @pytest.mark.interpreted
-async def test_sending_pauses_although_the_transport_does_not_check_its_buffer() -> None:
-    """Python 3.13.0 omits that check in `writelines`. The stubs here do the same, and send nothing."""
+async def test_sending_pauses_when_several_parts_fill_the_buffer() -> None:
+    """Several parts are sent with `writelines`, which must call `pause_writing` as `write` does."""
     loop = asyncio.get_running_loop()
     connection = Mock(output_size=0, closed=None, is_writable=True)
     protocol = H2Protocol(loop, connection, noop, noop)
     ours, theirs = socket.socketpair()
-    with theirs, pytest.MonkeyPatch.context() as patch:
+    ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+    with theirs:
         transport, _ = await loop.create_connection(lambda: protocol, sock=ours)
-        patch.setattr(transport, "writelines", noop)
-        patch.setattr(transport, "get_write_buffer_size", lambda: limits.WRITE_BUFFER_BYTES_MAX + 1)
-        connection.configure_mock(output_size=2, has_more=False, take_parts=lambda: [b"a", b"b"])
+        parts = [bytes(limits.WRITE_BUFFER_BYTES_MAX)] * 2
+        connection.configure_mock(output_size=sum(map(len, parts)), has_more=False, take_parts=lambda: parts)
         protocol.flush()
         transport.abort()
         await asyncio.sleep(0)

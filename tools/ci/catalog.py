@@ -293,6 +293,7 @@ REMAINING = (
         "systemd/*",
         "deploy/debian/*",
         "tools/deb.py",
+        "tools/interpreter.py",
         "docs/operations/*",
         "kvnode/process/*",
         parts=3,

@@ -89,7 +89,7 @@ class Results:
 def _read_suite(path: Path) -> Element:
     try:
         return next(ElementTree.parse(path).iter("testsuite"))
-    except (OSError, ElementTree.ParseError):
+    except OSError, ElementTree.ParseError:
         return Element("testsuite")
 
 

@@ -147,12 +147,12 @@ def _signature(function: Definition, node: Function) -> str:
     arguments = node.args
     positional = [*arguments.posonlyargs, *arguments.args]
     defaults = [None] * (len(positional) - len(arguments.defaults)) + arguments.defaults
-    parameters = list(map(parameter, positional, defaults))
+    parameters = list(map(parameter, positional, defaults, strict=True))
     if arguments.posonlyargs:
         parameters.insert(len(arguments.posonlyargs), "/")
     if arguments.vararg or arguments.kwonlyargs:
         parameters.append(parameter(arguments.vararg, stars="*") if arguments.vararg else "*")
-    parameters += map(parameter, arguments.kwonlyargs, arguments.kw_defaults)
+    parameters += map(parameter, arguments.kwonlyargs, arguments.kw_defaults, strict=True)
     if arguments.kwarg:
         parameters.append(parameter(arguments.kwarg, stars="**"))
     parameters = [text for text in parameters if text not in ("self", "cls")]

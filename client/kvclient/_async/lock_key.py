@@ -418,7 +418,7 @@ async def wait_in_queue(
                 if await step(entry):
                     break
                 failure = ""
-            except (LeaseExpired, SessionInvalid):
+            except LeaseExpired, SessionInvalid:
                 is_stale = True
                 await _backend.sleep(_retry.BACKOFF_S_MIN)
             except KvError as error:

@@ -7,7 +7,7 @@ import inspect
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from functools import partial
-from typing import Any, ClassVar, TypeVar, overload
+from typing import Any, ClassVar, overload
 
 from kvclient import _decoding as decoding
 from kvclient import _hints, _retry, types
@@ -36,9 +36,6 @@ from kvclient.types import (
     UnknownCount,
     WriteConsistency,
 )
-
-T = TypeVar("T")
-AnyKey = TypeVar("AnyKey", bound=StrOrBytes)
 
 PAGE_ITEMS = 500
 """The number of keys that `range` fetches per page."""
@@ -149,7 +146,7 @@ class AsyncOperations:
         return decoding.get_result_from(await self._execute(call, timeout), call.request.key, self.prefix)
 
     @overload
-    async def get_many(
+    async def get_many[AnyKey: StrOrBytes](
         self,
         keys: Iterable[AnyKey],
         *,
@@ -375,7 +372,7 @@ class AsyncOperations:
             key, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl, if_revision=expected, timeout=timeout
         )
 
-    async def update(
+    async def update[T](
         self,
         key: StrOrBytes,
         model: type[T],
@@ -902,7 +899,7 @@ class AsyncOperations:
         """
         return AsyncOptimisticTransaction(self._execute, self._namespace)
 
-    async def run_in_transaction(
+    async def run_in_transaction[T](
         self, body: Callable[[AsyncOptimisticTransaction], Awaitable[T]], *, timeout: Duration | None = None
     ) -> T:
         """Run a function in an optimistic transaction, and run it again after each conflict.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable
-from typing import TYPE_CHECKING, Generic, cast
+from typing import cast
 
 from kvapi.v1 import kv_pb2
 from kvclient import _hints
@@ -22,22 +22,13 @@ from kvclient.errors import ClientClosed
 from kvclient.types import Duration
 from kvcommon.watch_client import ShardWatch
 
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar  # `typing.TypeVar` accepts a default only from Python 3.13 on.
-
-    Event = TypeVar("Event", bound=Change | Resync, default=Change | Resync, covariant=True)
-else:
-    from typing import TypeVar
-
-    Event = TypeVar("Event", covariant=True)
-
 PROGRESS = kv_pb2.WATCH_STATE_MARK
 RESET = kv_pb2.WATCH_STATE_RESET
 SYNCED = kv_pb2.WATCH_STATE_SYNCED
 
 
 @_hints.explains_mistakes(_hints.WATCH)
-class AsyncWatch(Subscription, Generic[Event]):
+class AsyncWatch[Event: Change | Resync = Change | Resync](Subscription):
     """An iterator over the changes of some keys. Create it with `kv.watch`.
 
     No change that happens after the watch was entered is missed, and the watch fails over to other nodes by

@@ -288,7 +288,9 @@ class _GrpcioChannel:
                 raise
             return grpc.ChannelConnectivity.SHUTDOWN
 
-    def unary_unary(self, path: str, request_serializer: Any, response_deserializer: Any) -> Any:
+    def unary_unary(
+        self, path: str, request_serializer: Any, response_deserializer: Any, _registered_method: bool = False
+    ) -> Any:
         def call(request: Any, **arguments: Any) -> Any:
             inner = self._inner
             try:

@@ -6,7 +6,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 from kvapi.v1 import kv_pb2
 from kvclient import _decoding as decoding
@@ -27,7 +27,7 @@ from kvclient.types import (
     WriteConsistency,
 )
 
-Result: TypeAlias = PositionalResult | KvError
+type Result = PositionalResult | KvError
 """The outcome of one operation of a batch. A get of a missing key yields None."""
 
 

@@ -417,7 +417,7 @@ def wait_in_queue(
                 if step(entry):
                     break
                 failure = ""
-            except (LeaseExpired, SessionInvalid):
+            except LeaseExpired, SessionInvalid:
                 is_stale = True
                 _backend.sleep(_retry.BACKOFF_S_MIN)
             except KvError as error:

@@ -8,7 +8,7 @@ import inspect
 import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Any, ClassVar, TypeVar, overload
+from typing import Any, ClassVar, overload
 
 from kvclient import _decoding as decoding
 from kvclient import _hints, _retry, types
@@ -37,9 +37,6 @@ from kvclient.types import (
     UnknownCount,
     WriteConsistency,
 )
-
-T = TypeVar("T")
-AnyKey = TypeVar("AnyKey", bound=StrOrBytes)
 
 PAGE_ITEMS = 500
 """The number of keys that `range` fetches per page."""
@@ -150,7 +147,7 @@ class Operations:
         return decoding.get_result_from(self._execute(call, timeout), call.request.key, self.prefix)
 
     @overload
-    def get_many(
+    def get_many[AnyKey: StrOrBytes](
         self,
         keys: Iterable[AnyKey],
         *,
@@ -376,7 +373,7 @@ class Operations:
             key, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl, if_revision=expected, timeout=timeout
         )
 
-    def update(
+    def update[T](
         self,
         key: StrOrBytes,
         model: type[T],
@@ -903,7 +900,7 @@ class Operations:
         """
         return OptimisticTransaction(self._execute, self._namespace)
 
-    def run_in_transaction(
+    def run_in_transaction[T](
         self, body: Callable[[OptimisticTransaction], T], *, timeout: Duration | None = None
     ) -> T:
         """Run a function in an optimistic transaction, and run it again after each conflict.

@@ -183,7 +183,7 @@ class OptimisticTransaction:
                 return value_from(self._execute(call, timeout), key)
             except Conflict:  # The node ends the wait after a second, but keeps the position in the queue.
                 pass
-            except (Unavailable, Overloaded, DeadlineExceeded):
+            except Unavailable, Overloaded, DeadlineExceeded:
                 # The request has timed out. The transaction's timeout may be longer, to outlast an election.
                 if left is None or left <= RESERVE_TIMEOUT_S:
                     raise

@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Generic, cast
+from typing import cast
 
 from kvapi.v1 import kv_pb2
 from kvclient import _hints
@@ -23,22 +23,13 @@ from kvclient.errors import ClientClosed
 from kvclient.types import Duration
 from kvcommon.watch_client import ShardWatch
 
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar  # `typing.TypeVar` accepts a default only from Python 3.13 on.
-
-    Event = TypeVar("Event", bound=Change | Resync, default=Change | Resync, covariant=True)
-else:
-    from typing import TypeVar
-
-    Event = TypeVar("Event", covariant=True)
-
 PROGRESS = kv_pb2.WATCH_STATE_MARK
 RESET = kv_pb2.WATCH_STATE_RESET
 SYNCED = kv_pb2.WATCH_STATE_SYNCED
 
 
 @_hints.explains_mistakes(_hints.WATCH)
-class Watch(Subscription, Generic[Event]):
+class Watch[Event: Change | Resync = Change | Resync](Subscription):
     """An iterator over the changes of some keys. Create it with `kv.watch`.
 
     No change that happens after the watch was entered is missed, and the watch fails over to other nodes by

@@ -11,13 +11,10 @@ import copy
 import os
 import threading
 from collections.abc import Awaitable, Callable, Hashable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 from kvclient import KvError
-
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 
 class _Batch:
@@ -59,7 +56,9 @@ class _AsyncQueue:
         self._turn = asyncio.Lock()
         self._open: tuple[list[Any], asyncio.Task[Sequence[Any]]] | None = None
 
-    async def submit(self, item: Item, run: Callable[[list[Item]], Awaitable[Sequence[Result]]]) -> Any:
+    async def submit[Item, Result](
+        self, item: Item, run: Callable[[list[Item]], Awaitable[Sequence[Result]]]
+    ) -> Any:
         if self._open is None or self._open[1].done():  # A task may be cancelled before its turn.
             items: list[Item] = []
             task = asyncio.create_task(self._run(items, run))
@@ -71,7 +70,7 @@ class _AsyncQueue:
         items.append(item)
         return (await asyncio.shield(task))[index]
 
-    async def _run(
+    async def _run[Item, Result](
         self, items: list[Item], run: Callable[[list[Item]], Awaitable[Sequence[Result]]]
     ) -> Sequence[Result]:
         await asyncio.sleep(0)  # An eager task must not close its batch before `submit` has opened it.
@@ -84,7 +83,7 @@ _queues: WeakValueDictionary[Hashable, _Queue] = WeakValueDictionary()
 _async_queues: WeakValueDictionary[Hashable, _AsyncQueue] = WeakValueDictionary()
 
 
-def combine(key: Hashable, item: Item, run: Callable[[list[Item]], Sequence[Result]]) -> Result:
+def combine[Item, Result](key: Hashable, item: Item, run: Callable[[list[Item]], Sequence[Result]]) -> Result:
     """Pass `item` to `run` together with those of other threads that use `key`, and return its result.
 
     `run` returns one result for each item, and must be equivalent for all callers of a key. Its `KvError` is
@@ -115,7 +114,7 @@ def combine(key: Hashable, item: Item, run: Callable[[list[Item]], Sequence[Resu
             return result
 
 
-async def combine_async(
+async def combine_async[Item, Result](
     key: Hashable, item: Item, run: Callable[[list[Item]], Awaitable[Sequence[Result]]]
 ) -> Result:
     """Work like `combine` for the tasks of an event loop. The item of a cancelled task is still applied."""

@@ -28,16 +28,15 @@ import re
 import secrets
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 import kvclient
 from kvclient import Compare, Delete, Expire, Get, Key, Operation, Put
 from kvclient.contrib._shared import OUTAGE_ERRORS, clamp_ttl, undecodable
 
-T = TypeVar("T")
-AnyClient: TypeAlias = kvclient.Client | kvclient.AsyncClient
-Steps: TypeAlias = Generator[Any, Any, T]
-Stored: TypeAlias = kvclient.Value | kvclient.KeyValue
+type AnyClient = kvclient.Client | kvclient.AsyncClient
+type Steps[T] = Generator[Any, Any, T]
+type Stored = kvclient.Value | kvclient.KeyValue
 
 CHUNK_SIZE_BYTES = 1024 * 1024
 WRITER_TTL_S = 30
@@ -53,7 +52,7 @@ _MANIFEST = b"\xff\xffchunks "
 """Sorts after text, numbers and pickles, so that a transaction recognizes a manifest by a comparison."""
 
 
-def run(steps: Steps[T]) -> T:
+def run[T](steps: Steps[T]) -> T:
     """Run steps that use the blocking client, whose calls have already returned their results."""
     result = None
     while True:
@@ -64,7 +63,7 @@ def run(steps: Steps[T]) -> T:
             return returned
 
 
-async def run_async(steps: Steps[T]) -> T:
+async def run_async[T](steps: Steps[T]) -> T:
     """Run steps that use the asyncio client. They can catch the error of a call, but not a cancellation."""
     resume: Callable[[Any], Any] = steps.send
     outcome = None

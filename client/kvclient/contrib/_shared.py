@@ -11,7 +11,6 @@ import hashlib
 import os
 import re
 from collections.abc import AsyncGenerator, Callable
-from typing import Generic, TypeVar
 
 import kvclient
 from kvclient.uri import SCHEME, URL_VARIABLE, parse_uri
@@ -22,12 +21,11 @@ NAME_SIZE_BYTES_MAX = 2_048
 """Longer names are hashed. The rest of a key's 4 KiB is left for the namespace and the adapter's prefix."""
 OUTAGE_ERRORS = (kvclient.DeadlineExceeded, kvclient.OutcomeUnknown, kvclient.Unavailable)
 
-AnyClient = TypeVar("AnyClient", "kvclient.Client", "kvclient.AsyncClient")
 
 _LOOP_ATTRIBUTE = "_kvclient_shared_clients"
 
 
-class _Clients(Generic[AnyClient]):
+class _Clients[AnyClient: (kvclient.Client, kvclient.AsyncClient)]:
     """The clients of a process or an event loop. URLs that differ only in the namespace share connections.
 
     A test suite would otherwise keep one set of connections for each test.
@@ -79,7 +77,7 @@ async def shared_async_client(url: str | None) -> kvclient.AsyncClient:
     return clients.get(url, kvclient.connect)
 
 
-async def _own_until_shutdown() -> AsyncGenerator[_Clients[kvclient.AsyncClient], None]:
+async def _own_until_shutdown() -> AsyncGenerator[_Clients[kvclient.AsyncClient]]:
     """Close a loop's clients in `shutdown_asyncgens`, the only hook that asyncio calls at its end."""
     clients: _Clients[kvclient.AsyncClient] = _Clients()
     try:

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import count
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 from urllib.parse import quote
 
 from asgiref.sync import sync_to_async
@@ -30,9 +30,6 @@ from kvclient.contrib._shared import (
     shared_client,
 )
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 _UNDECODABLE = "The cache cannot decode the value of the key"
 
 _MISSING = object()
@@ -45,7 +42,7 @@ _OUTAGE_DELETE_TIMEOUT_S = 1
 _logger = logging.getLogger("django.contrib.sessions")
 
 
-def _methods(
+def _methods[**P, T](
     steps: Callable[Concatenate[KvnodeCache, AnyClient, P], Steps[T]],
 ) -> tuple[
     Callable[Concatenate[KvnodeCache, P], T], Callable[Concatenate[KvnodeCache, P], Coroutine[Any, Any, T]]
@@ -419,7 +416,7 @@ def _is_counter(value: Any) -> bool:
     return type(value) is int and -(1 << 63) <= value < 1 << 63
 
 
-def _call(kv: AnyClient, function: Callable[..., T], *arguments: Any) -> Steps[T]:
+def _call[T](kv: AnyClient, function: Callable[..., T], *arguments: Any) -> Steps[T]:
     """Pickle or unpickle. That runs a query for a QuerySet, for example, which Django forbids on a loop."""
     try:
         return function(*arguments)
@@ -441,7 +438,7 @@ def _loads(key: bytes, data: bytes) -> Any:
         with suppress(ValueError):  # Callers of `incr` would take a ValueError for a missing key.
             return int(data)
         raise pickle.UnpicklingError("the value is neither an integer nor a pickle")
-    except (SynchronousOnlyOperation, InterfaceError, OperationalError, KvError, MemoryError):
+    except SynchronousOnlyOperation, InterfaceError, OperationalError, KvError, MemoryError:
         raise  # The value may be intact, so a session must not be replaced.
     except Exception as error:  # Unpickling can raise anything.
         # Libraries catch the original class, which Django's own backends raise too.

@@ -10,7 +10,7 @@ import struct
 import time
 from functools import partial
 from itertools import accumulate
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from limits import storage
 from limits.aio import storage as async_storage
@@ -46,8 +46,6 @@ _ENTRIES_MAX = 1_000
 """The size to which the log of a moving window is bounded, because every hit rewrites it."""
 _COMBINED_COST_MAX = 2**40
 """The sum of millions of such costs still fits into a counter's 64 bits."""
-
-_AnyTxn = TypeVar("_AnyTxn", Txn, AsyncTxn)
 
 
 class KvnodeStorage(
@@ -291,7 +289,7 @@ class _SlidingWindow(NamedTuple):
         """Return the part of the limit that the previous window's count leaves to the current window."""
         return limit - math.floor(previous * self.remaining_s / self.length_s)
 
-    def add(self, txn: _AnyTxn, amount: int, limit: int, previous: int) -> _AnyTxn:  # noqa: DOC101, DOC103, DOC201
+    def add[AnyTxn: (Txn, AsyncTxn)](self, txn: AnyTxn, amount: int, limit: int, previous: int) -> AnyTxn:  # noqa: DOC101, DOC103, DOC201
         """Fill a transaction that succeeds if it adds `amount` to the current window's count.
 
         Without the comparisons, a burst at the end of a window could use the whole limit in both windows.

@@ -6,14 +6,14 @@ Every operation returns True if it was a read that found no key, and False other
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 from kvclient import AsyncClient, AsyncSession, Consistency, Put
 from kvctl.bench.plan import Plan
 from kvctl.bench.workload import Workload
 
-Target: TypeAlias = AsyncClient | AsyncSession
-Perform: TypeAlias = Callable[[Target], Awaitable[bool]]
+type Target = AsyncClient | AsyncSession
+type Perform = Callable[[Target], Awaitable[bool]]
 
 RANGE_KEYS = 10
 """The number of keys that a range operation reads."""

@@ -118,7 +118,7 @@ class Processes:
 def _receive(pipe: Connection[Any, Any]) -> Message:
     try:
         message: Message = pipe.recv()
-    except (EOFError, OSError):
+    except EOFError, OSError:
         raise _worker_died_error() from None
     if isinstance(message, Failed):
         if not message.reason:

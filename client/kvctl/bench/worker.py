@@ -19,7 +19,7 @@ from array import array
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from multiprocessing.connection import Connection
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import kvclient
 from kvclient import AsyncClient, KvError
@@ -35,7 +35,7 @@ from kvctl.bench.workload import Workload
 if TYPE_CHECKING:
     from kvctl.bench.traces import Traces
 
-ProcessBatch: TypeAlias = Callable[[AsyncClient, Sequence[int]], Awaitable[None]]
+type ProcessBatch = Callable[[AsyncClient, Sequence[int]], Awaitable[None]]
 FLUSHES_PER_SECOND = 4
 """Frequent flushes keep the display current and the messages small. A full pipe would stall the load."""
 BATCH_KEYS_MAX = 100
@@ -272,7 +272,7 @@ def work(plan: Plan, index: int, parent: Connection) -> None:
     try:
         with asyncio.Runner(loop_factory=precise_loop) as runner:
             runner.run(_run_worker(Worker(plan, index, parent.send), parent))
-    except (asyncio.CancelledError, BrokenPipeError):
+    except asyncio.CancelledError, BrokenPipeError:
         pass  # The parent has exited, so the error cannot be reported.
     except KvError as error:
         key = "" if error.key is None else f"key '{error.key.decode(errors='backslashreplace')}': "
@@ -292,7 +292,7 @@ async def _run_worker(worker: Worker, parent: Connection[Any, Any]) -> None:
             try:
                 while True:
                     loop.call_soon_threadsafe(worker.on_order, parent.recv())
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 loop.call_soon_threadsafe(task.cancel)
 
     # The event loops of Windows cannot wait for this kind of pipe.

@@ -12,16 +12,13 @@ import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from kvcommon.member_names import node_of
 from kvctl.cli.stdio import styled, wrapped
 
 if TYPE_CHECKING:
     import grpc
-
-Node = TypeVar("Node")
-Response = TypeVar("Response")
 
 
 class ExitCode(IntEnum):
@@ -232,7 +229,7 @@ def not_found(message: str, hint: str = "") -> CliError:
     return CliError(ExitCode.NOT_FOUND, "NOT_FOUND", message, hint)
 
 
-def successes(responses: Mapping[Node, Response | CliError]) -> dict[Node, Response]:
+def successes[Node, Response](responses: Mapping[Node, Response | CliError]) -> dict[Node, Response]:
     """Return the responses of the nodes whose call did not fail."""
     return {node: response for node, response in responses.items() if not isinstance(response, CliError)}
 

@@ -115,7 +115,7 @@ HexOption = Annotated[bool, _common_option("--hex", help="Keys and values are he
 Base64Option = Annotated[bool, _common_option("--base64", help="Keys and values are base64.")]
 
 
-Results = Generator[Result, None, None]
+Results = Generator[Result]
 """The return type of a command that yields several results over time."""
 
 

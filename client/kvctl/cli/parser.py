@@ -196,7 +196,8 @@ class Program(Group):
         try:
             if option := misread_option(arguments):
                 raise typer.TyperException(f"No such option: {option}" + " HOST" * (option == "-h"))
-            sys.exit(super().main(arguments, **extra | {"standalone_mode": False}) or 0)
+            extra["standalone_mode"] = False
+            sys.exit(super().main(arguments, **extra) or 0)
         except typer.Abort:
             sys.exit(int(ExitCode.INTERRUPTED))
         except typer.TyperException as error:

@@ -220,7 +220,7 @@ class _Job:
             with closing(self.encryption.encrypt(parts) if self.encryption else parts) as stored:
                 yield stored
 
-    def _sized(self, parts: Iterable[bytes]) -> Generator[bytes, None, None]:
+    def _sized(self, parts: Iterable[bytes]) -> Generator[bytes]:
         for part in parts:
             self._size_bytes += len(part)
             yield part

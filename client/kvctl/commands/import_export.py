@@ -89,7 +89,7 @@ def export(
     return Result(parts=[*map(Notice, messages), Notice(f"exported  {progress}", terminal_only=True)])
 
 
-def _items(context: Context, prefix: bytes, pause_ms: int) -> Generator[tuple[Item, int], None, None]:
+def _items(context: Context, prefix: bytes, pause_ms: int) -> Generator[tuple[Item, int]]:
     """Yield the items in key order, each with its lease id or 0."""
     from kvapi.v1.backup_pb2 import BeginBackupRequest
     from kvctl.remote.backup_stream import BackupStream
@@ -113,7 +113,9 @@ def _items(context: Context, prefix: bytes, pause_ms: int) -> Generator[tuple[It
     def of_shard(shard: int) -> Iterator[tuple[Item, int]]:
         for chunk in stream.read_shard(shard):
             keys = (key.removeprefix(context.namespace) for key in chunk.keys)
-            items = map(Item, keys, chunk.values, (ttl_ms / 1000 or None for ttl_ms in chunk.ttls_ms))
+            items = map(
+                Item, keys, chunk.values, (ttl_ms / 1000 or None for ttl_ms in chunk.ttls_ms), strict=False
+            )
             leased = zip(items, chunk.leases or [0] * len(chunk.keys), strict=True)
             # The key that equals the namespace's prefix is not in the namespace.
             yield from ((item, lease) for item, lease in leased if item.key)

@@ -319,7 +319,7 @@ def add(
             try:
                 if is_invited or is_in_doubt:
                     _leave_cluster(context, playground, name, timeout_s)
-            except (CliError, PlaygroundError):
+            except CliError, PlaygroundError:
                 error.hint = f"{name} may have joined; to undo that, run: kvctl cluster remove {name}"
                 raise error from None
             playground.undo_add(name)

@@ -128,7 +128,7 @@ class Visit:
             return self._failure(error)
 
     def _failure(self, error: CliError) -> Response:
-        # htmx shows only successful responses. Polling lets the page return when the cluster does.
+        # The script shows only successful polls. Polling lets the page return when the cluster does.
         status = 200 if self._is_poll else STATUS_CODES.get(error.code, 503)
         retries = self._is_get and error.code is ExitCode.UNAVAILABLE
         draft, is_hex = self._draft()

@@ -7,12 +7,8 @@ import time
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Generic, TypeVar
 
 from kvctl.cli.errors import CliError, ExitCode
-
-Key = TypeVar("Key", bound=Hashable)
-Value = TypeVar("Value")
 
 IDLE_AFTER_S = 10.0
 """A feed stops polling when no page has read it for this long."""
@@ -24,7 +20,7 @@ OVERDUE_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
-class Reading(Generic[Value]):
+class Reading[Value]:
     """The latest value of a feed, and the error of the latest attempt if that attempt failed."""
 
     value: Value | None = None
@@ -36,7 +32,7 @@ class Reading(Generic[Value]):
     """True if a feed without an interval is being refreshed."""
 
 
-class Feed(Generic[Value]):
+class Feed[Value]:
     """The latest result of a function, shared by all pages. A thread calls it while pages read the feed."""
 
     def __init__(self, fetch: Callable[[], Value], interval_s: float | None) -> None:
@@ -109,7 +105,7 @@ class Feed(Generic[Value]):
             return replace(self._reading, error=defect)
 
 
-class Feeds(Generic[Key, Value]):
+class Feeds[Key: Hashable, Value]:
     """A feed for each of the most recently used arguments of a function."""
 
     def __init__(self, fetch: Callable[[Key], Value], interval_of: Callable[[Key], float | None]) -> None:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 from kvclient import Client, KeyValue, KvError
 from kvctl.cli.errors import CODES_BY_REASON, ExitCode, printable
 from kvctl.cli.output import Encoding
 from kvctl.console import json_text
 
-Result = TypeVar("Result")
 Consistency = Literal["strong", "eventual"]
 
 ROWS_MAX = 50
@@ -52,7 +51,7 @@ class Shown(NamedTuple):
     is_cut: bool
 
 
-def read_best(read: Callable[[Consistency], Result], has_leaders: bool) -> tuple[Result, bool]:
+def read_best[Result](read: Callable[[Consistency], Result], has_leaders: bool) -> tuple[Result, bool]:
     """Read with strong consistency, or else from any replica. Return the result and whether it is stale."""
     if has_leaders:
         try:

@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from kvapi.v1 import access_pb2, access_pb2_grpc, cluster_pb2
 from kvclient import Client, KvError
@@ -30,8 +30,6 @@ from kvctl.history import ClusterHistory, read_history
 from kvctl.playground.cluster import Playground
 from kvctl.remote.admin import Admin
 from kvctl.remote.store import failure_of, open_client
-
-Value = TypeVar("Value")
 
 HEALTH_INTERVAL_S = 0.5
 INTERVAL_S = 2.0
@@ -113,7 +111,7 @@ class Cluster:
     def close(self) -> None:
         self._resources.close()
 
-    def _feed(self, fetch: Callable[[Admin], Value], interval_s: float) -> Feed[Value]:
+    def _feed[Value](self, fetch: Callable[[Admin], Value], interval_s: float) -> Feed[Value]:
         admin = self._resources.enter_context(self.admin())  # An admin client serves only one thread.
 
         def fetch_again() -> Value:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import kvclient
 from kvapi.v1 import cluster_pb2
@@ -25,8 +24,6 @@ CHANGE_TIMEOUT_S = 15.0
 POLL_INTERVAL_S = 0.02
 NODE_TIMEOUT_S = 2.0
 """The timeout of a single request to a node."""
-
-T = TypeVar("T")
 
 
 class Checks:
@@ -126,7 +123,7 @@ class Checks:
             await asyncio.sleep(POLL_INTERVAL_S)
         return result
 
-    async def retry(self, operation: Callable[[], Awaitable[T]]) -> T:
+    async def retry[T](self, operation: Callable[[], Awaitable[T]]) -> T:
         """Retry an idempotent operation until it succeeds or the timeout expires, to ride out elections."""
         deadline = time.monotonic() + CONVERGENCE_TIMEOUT_S
         while True:

@@ -28,7 +28,7 @@ def etcd_to_jsonl(source: BinaryIO) -> BinaryIO:
             else json.dumps({"key_base64": item["key"], "value_base64": item.get("value", "")})
             for item in items
         ]
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+    except ValueError, LookupError, TypeError, AttributeError, RecursionError:
         raise usage(
             "the input is not the JSON output of etcdctl get",
             "etcdctl get --prefix '' -w json | kvctl import --etcd -",

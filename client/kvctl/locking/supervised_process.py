@@ -95,7 +95,7 @@ def run_supervised(command: Command, remaining_s: Callable[[], float], grace_s: 
                     deadlines.send(deadline())
                 signals.maybe_stop_with(pid)
             outcome: Outcome = results.recv()
-        except (EOFError, BrokenPipeError):
+        except EOFError, BrokenPipeError:
             process.wait()
             _kill_orphans(unrelated)
             return Outcome(-signal.SIGKILL, expired=False)

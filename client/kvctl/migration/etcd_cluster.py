@@ -10,7 +10,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import grpc
 
@@ -50,8 +50,6 @@ HINTS = {
     "too many operations": "raise etcd's --max-txn-ops",
     "database space exceeded": "raise etcd's --quota-backend-bytes, and run etcdctl alarm disarm",
 }
-
-Response = TypeVar("Response")
 
 
 @dataclass(frozen=True)
@@ -189,9 +187,7 @@ class EtcdCluster:
                     self._addresses = [address, *(other for other in self._addresses if other != address)]
                     return
 
-    def changes(
-        self, start_revision: int, *, prev_kv: bool = False
-    ) -> Generator[list[pb.EtcdEvent], None, None]:
+    def changes(self, start_revision: int, *, prev_kv: bool = False) -> Generator[list[pb.EtcdEvent]]:
         """Yield all changes from a revision on, in whole revisions. While idle, yield empty lists."""
         failed_at = float("inf")
         while True:
@@ -214,7 +210,7 @@ class EtcdCluster:
                     raise
                 time.sleep(WATCH_RETRY_DELAY_S)
 
-    def _watch(self, start_revision: int, prev_kv: bool) -> Generator[list[pb.EtcdEvent], None, None]:
+    def _watch(self, start_revision: int, prev_kv: bool) -> Generator[list[pb.EtcdEvent]]:
         watch = self._channels[self._addresses[0]].stream_stream(
             "/etcdserverpb.Watch/Watch",
             pb.EtcdWatchRequest.SerializeToString,
@@ -297,7 +293,7 @@ class EtcdCluster:
         sends = (partial(send, items[first : first + size]) for first in range(0, len(items), size))
         return [each for one in sends for each in self._retrier.call(partial(self._at_any_member, one))]
 
-    def _at_any_member(self, send: Callable[[], Response]) -> Response:
+    def _at_any_member[Response](self, send: Callable[[], Response]) -> Response:
         """Try the members in turn until one responds. That member is asked first from then on."""
         for left in reversed(range(len(self._addresses))):
             try:
@@ -310,7 +306,7 @@ class EtcdCluster:
                 self._term = 0
         raise AssertionError("there is at least one address")
 
-    def _as_user(self, send: Callable[[], Response]) -> Response:
+    def _as_user[Response](self, send: Callable[[], Response]) -> Response:
         if self._token or not self.access.user:
             try:
                 return send()

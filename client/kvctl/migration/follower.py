@@ -10,7 +10,6 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
-from typing import TypeVar
 
 from kvapi.v1 import keyspaces_pb2 as pb
 from kvapi.v1.etcd_pb2 import EtcdEvent, EtcdKeyValue
@@ -26,10 +25,10 @@ CHECK_INTERVAL_S = 1.0
 PRUNE_INTERVAL_S = 60.0
 RETRY_DELAY_S = 1.0
 
-Item = TypeVar("Item", EtcdKeyValue, EtcdEvent)
 
-
-def batches_of(items: Iterable[Item], count_max: int) -> Iterator[list[Item]]:
+def batches_of[Item: (EtcdKeyValue, EtcdEvent)](
+    items: Iterable[Item], count_max: int
+) -> Iterator[list[Item]]:
     """Split keys or events into lists that each fit into one request."""
     batch: list[Item] = []
     size_bytes = 0

@@ -36,7 +36,7 @@ def _marker_path() -> Path:
 def _remembered() -> Path | None:
     try:
         return Path(json.loads(_marker_path().read_text())["directory"])
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None
 
 

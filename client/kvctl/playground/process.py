@@ -128,7 +128,7 @@ def state_of(process: ProcessId) -> ProcessState:
         # files and ports.
         if status not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD) or found.num_threads() > 1:
             return ProcessState.RUNNING
-    except (psutil.NoSuchProcess, psutil.AccessDenied):
+    except psutil.NoSuchProcess, psutil.AccessDenied:
         # Access is denied if the pid now belongs to another user's process.
         return ProcessState.GONE
     with suppress(ChildProcessError):  # If it is not our child, its parent or init reaps it.

@@ -114,7 +114,7 @@ def _write(plan: PlanFile, client: Client, changes: list[Change]) -> int:
             raise
         if result.succeeded:
             revisions = (put.revision if isinstance(put, PutResult) else 0 for put in result.results)
-            plan.save(map(_written, changes, revisions))
+            plan.save(map(_written, changes, revisions, strict=True))
             break
         plan.save(changes)
         changed = {

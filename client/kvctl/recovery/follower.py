@@ -139,7 +139,7 @@ class Follower:
         self._warning = ""
         self._is_stopping = threading.Event()
 
-    def run(self) -> Generator[Event, None, None]:
+    def run(self) -> Generator[Event]:
         """Follow the cluster until the iterator is closed.
 
         Failures are reported as events and retried. They are raised only if another process takes over, or if
@@ -216,7 +216,7 @@ class Follower:
     def _stored_position(self) -> _Position | None:
         try:
             return _Position(**json.loads(self.storage.read_small(POSITION)))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return None
 
     def _write_position(self, position: _Position) -> None:

@@ -95,7 +95,7 @@ class PlanFile:
         query = f"SELECT * FROM changes WHERE state IN ({','.join('?' * len(states))}) ORDER BY key"
         return map(Change._make, self._database.execute(query, states))
 
-    def following(self, last: Change | None, states: tuple[State, ...]) -> Generator[Change, None, None]:
+    def following(self, last: Change | None, states: tuple[State, ...]) -> Generator[Change]:
         """Yield the keys with one of these states that follow `last`, shard by shard."""
         query = (
             "SELECT * FROM changes WHERE (shard, key) > (?, ?) "

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import grpc
 
@@ -18,7 +18,6 @@ from kvctl.cli.errors import UNREACHABLE_SEPARATOR, CliError, ExitCode, successe
 from kvctl.remote.channels import Channels
 from kvctl.remote.connection_errors import unreachable_error
 
-Response = TypeVar("Response")
 StartCall = Callable[[cluster_pb2_grpc.ClusterStub, float], Any]
 """A function that starts a call on a stub, with a timeout in seconds, and returns the call's future."""
 ATTEMPT_TIMEOUT_S_MIN = 0.5
@@ -65,7 +64,7 @@ class Admin(Channels):
             replicas = [addresses[name] for name in names if name in addresses]
             self.endpoints = list(dict.fromkeys([*replicas, *self.endpoints]))
 
-    def any(
+    def any[Response](
         self,
         call: Callable[[cluster_pb2_grpc.ClusterStub, float], Response],
         stub: Any = cluster_pb2_grpc.ClusterStub,
@@ -111,7 +110,9 @@ class Admin(Channels):
             failure.message = f"none of {', '.join(self.endpoints)} responded; last error: {failure.message}"
         raise failure
 
-    def at_leader(self, call: Callable[[cluster_pb2_grpc.ClusterStub, float], Response]) -> Response:
+    def at_leader[Response](
+        self, call: Callable[[cluster_pb2_grpc.ClusterStub, float], Response]
+    ) -> Response:
         """Call like `any`, but follow the nodes that name another leader, as after an election."""
         for _ in range(REDIRECTS_MAX):
             try:

@@ -8,7 +8,7 @@ leaves nothing broken for longer than it requested.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Literal, TypeVar
+from typing import Literal
 
 import grpc
 
@@ -16,7 +16,6 @@ from kvapi.v1 import fault_pb2, fault_pb2_grpc
 from kvctl.cli.errors import CliError, ExitCode
 from kvctl.remote.channels import Channels
 
-Response = TypeVar("Response")
 Direction = Literal["both", "out", "in"]
 DIRECTIONS: dict[Direction, fault_pb2.LinkDirection] = {
     "both": fault_pb2.LINK_DIRECTION_BOTH,
@@ -109,7 +108,7 @@ class FaultClient(Channels):
         response = self._call(address, lambda stub: stub.AdvanceLeaseTime(request, timeout=self._timeout_s))
         return response.lease_time_ms
 
-    def _call(self, address: str, call: Callable[[fault_pb2_grpc.FaultStub], Response]) -> Response:
+    def _call[Response](self, address: str, call: Callable[[fault_pb2_grpc.FaultStub], Response]) -> Response:
         try:
             return call(fault_pb2_grpc.FaultStub(self.channel(address)))
         except grpc.RpcError as error:

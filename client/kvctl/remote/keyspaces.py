@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import pairwise
-from typing import Any, TypeVar
+from typing import Any
 
 from kvapi.v1 import keyspaces_pb2 as pb
 from kvapi.v1.etcd_pb2 import EtcdEvent, EtcdKeyValue, EtcdRangeRequest
@@ -20,8 +20,6 @@ DROP_POLL_INTERVAL_S = 0.1
 IN_FLIGHT_MAX = 64
 PAGE_KEYS_MAX = 500
 PAGE_SIZE_BYTES_TARGET = 4 << 20
-
-Response = TypeVar("Response")
 
 
 class KeyspaceClient:
@@ -54,7 +52,7 @@ class KeyspaceClient:
             if kind_of(error) != kind:
                 raise
 
-    def call_admin(self, send: Callable[[Admin], Response]) -> Response:
+    def call_admin[Response](self, send: Callable[[Admin], Response]) -> Response:
         """Make a repeatable call to another service of the cluster, with the same timeout and retries."""
 
         def attempt() -> Response:
@@ -225,7 +223,7 @@ def _call(admin: Admin, method: str, request: pb.KeyspaceRequest) -> pb.Keyspace
     return _at_any_node(admin, method, send)
 
 
-def _at_any_node(admin: Admin, method: str, send: Callable[[Any, float], Response]) -> Response:
+def _at_any_node[Response](admin: Admin, method: str, send: Callable[[Any, float], Response]) -> Response:
     admin.restart_timeout()
     try:
         address, response = admin.any(send, KeyspacesStub, is_change=method == "ChangeKeyspace")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from kvctl.cli.errors import CliError, ExitCode
 
@@ -12,8 +11,6 @@ DELAY_S_MIN = 0.05
 DELAY_S_MAX = 1.0
 FIRST_CONTACT_PATIENCE_S = 1.0
 """The time for which a cluster that has never responded is tried again. It covers a reset connection."""
-
-Response = TypeVar("Response")
 
 
 def is_transient(error: CliError) -> bool:
@@ -33,7 +30,7 @@ class Retrier:
         self._patience_s = patience_s
         self._has_responded = False
 
-    def call(
+    def call[Response](
         self, send: Callable[[], Response], is_final: Callable[[CliError], bool] | None = None
     ) -> Response:
         """Return the result of `send`, which must be safe to repeat. `is_final` exempts further errors."""

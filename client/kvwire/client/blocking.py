@@ -328,6 +328,6 @@ class ResponseStream:
     def _run(self, step: Callable[[Any], Coroutine[Any, Any, Any]]) -> Any:
         try:
             return self._channel.thread.submit(step(self._call.result())).result()
-        except (Stopped, concurrent.futures.CancelledError, asyncio.CancelledError):
+        except Stopped, concurrent.futures.CancelledError, asyncio.CancelledError:
             details = "the call was cancelled, or its channel was closed"
             raise _error(grpc.StatusCode.CANCELLED, details) from None

@@ -383,7 +383,7 @@ class _ManyRequests(Call):
                 for request in requests:
                     await self._write(request)
             await self._finish_writing()
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+        except grpc.aio.AioRpcError, asyncio.InvalidStateError:
             return  # The call has ended, and its reader gets the status.
         except asyncio.CancelledError:
             self.cancel()

@@ -17,7 +17,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from kvwire.core import frames, limits
 from kvwire.core.callbacks import noop
@@ -47,7 +47,6 @@ from kvwire.core.rate_limits import RateLimits
 from kvwire.core.scheduler import Scheduler
 from kvwire.core.stream import Stream
 
-AnyStream = TypeVar("AnyStream", bound=Stream[Any])
 PRIORITY_SIZE: Final = 5
 SETTINGS_WORK_SHIFT: Final = 9
 """Every 2**9 bytes of a SETTINGS payload count as one more unit of work."""
@@ -55,7 +54,7 @@ ZERO_COPY_BYTES_MIN: Final = 4 * limits.KIB
 """Smaller DATA payloads are copied, which is cheaper than writing them as a separate buffer."""
 
 
-class Connection(Generic[AnyStream]):
+class Connection[AnyStream: Stream[Any]]:
     """The state of an HTTP/2 connection that is common to the client and the server."""
 
     def __init__(

@@ -46,9 +46,7 @@ class ChannelCredentials:
     def check_server(self, tls: ssl.SSLObject | ssl.SSLSocket) -> None:
         """Apply `check_chain` to a completed handshake. Raises OSError if it rejects the server."""
         if self.check_chain is not None:
-            # `get_verified_chain` is public only from Python 3.13 on.
-            chain = tls._sslobj.get_verified_chain()  # type: ignore[union-attr]
-            self.check_chain([ssl.PEM_cert_to_DER_cert(certificate.public_bytes()) for certificate in chain])
+            self.check_chain(tls.get_verified_chain())
 
 
 def ssl_server_credentials(

@@ -163,9 +163,6 @@ class H2Protocol(asyncio.Protocol):
             transport.write(parts[0])
         else:
             transport.writelines(parts)
-            if connection.is_writable and transport.get_write_buffer_size() > limits.WRITE_BUFFER_BYTES_MAX:
-                # Python 3.13.0 has not called `pause_writing`. Setting the limits makes it check the buffer.
-                transport.set_write_buffer_limits(limits.WRITE_BUFFER_BYTES_MAX)
         if connection.closed is not None:
             self.half_close(GOAWAY_LINGER_SECONDS)
         elif not connection.is_writable:

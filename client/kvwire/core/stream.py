@@ -13,7 +13,7 @@ Subclasses handle events by overriding the `on_*` methods.
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from kvwire.core import frames, limits
 from kvwire.core.codes import INTERNAL, RESOURCE_EXHAUSTED
@@ -23,7 +23,6 @@ from kvwire.core.receive_buffer import ReceiveBuffer
 if TYPE_CHECKING:
     from kvwire.core.connection import Connection
 
-AnyConnection = TypeVar("AnyConnection", bound="Connection[Any]")
 
 PREFIX_SIZE: Final = 5
 """The size of a message prefix: a 1-byte Compressed-Flag and a 4-byte length."""
@@ -49,7 +48,7 @@ def framed(message: bytes, compressed: int = 0) -> bytes:
     return _prefix(compressed, len(message)) + message
 
 
-class Stream(Generic[AnyConnection]):
+class Stream[AnyConnection: "Connection[Any]"]:
     """The state of an HTTP/2 stream that is common to the client and the server."""
 
     __slots__ = (

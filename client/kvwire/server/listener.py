@@ -85,7 +85,7 @@ class Listener:
         for _ in range(limits.ACCEPTED_PER_ITERATION_MAX):
             try:
                 connection, peer = self._sock.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return
             except OSError as error:
                 advice = (

@@ -7,7 +7,7 @@ of `KV`, and `interceptor` to all other methods.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, TypeAlias
+from typing import Final
 
 import kvwire
 from kvapi.v1 import members_pb2, observability_pb2
@@ -24,7 +24,7 @@ from kvnode.security.audit import CHANGE, REFUSED, WRITE
 from kvnode.security.authenticator import Authenticator, Connection
 from kvnode.security.principal import ANONYMOUS, Principal
 
-Parsed: TypeAlias = AnyMessage | MalformedRequest
+type Parsed = AnyMessage | MalformedRequest
 """The result of a method's deserializer."""
 InlineHandler = Callable[[kvwire.ServerCall, bytes | AnyMessage], bool]
 """The inline handler of a stream, which receives the call and a message, either as bytes or parsed."""

@@ -8,7 +8,6 @@ disk with those tracebacks.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable
-from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import grpc
@@ -40,32 +39,20 @@ class DecodingServer:
     def __init__(self, server: Any, parts_max: int = limits.REQUEST_PARTS_MAX) -> None:
         self._server = server
         self._parts_max = parts_max
-        self._registered: set[tuple[str, str]] = set()
 
     def add_generic_rpc_handlers(self, handlers: Iterable[Any]) -> None:
-        """Register each `grpc.ServiceRpcHandler` by method name, so that every method gets its checks.
-
-        The code in kvapi provides only this kind of handler, because its generator is old (ADR 2).
-        """
-        for handler in handlers:
-            service = descriptor_pool.Default().FindServiceByName(handler.service_name())
-            methods = {
-                name: handler.service(SimpleNamespace(method=f"/{service.full_name}/{name}"))
-                for name in service.methods_by_name
-            }
-            self.add_registered_method_handlers(service.full_name, methods)
+        """Ignore the handlers, which have no checks. Generated code also registers them by name."""
 
     def add_registered_method_handlers(
         self, service: str, handlers: dict[str, grpc.RpcMethodHandler[Any, Any]]
     ) -> None:
         """Wrap and register the handlers of a service by method name."""
-        # The code of newer generators, such as that of the health service, registers a service in both ways.
-        names = [name for name in handlers if (service, name) not in self._registered]
-        if names:
-            self._registered.update((service, name) for name in names)
-            methods = descriptor_pool.Default().FindServiceByName(service).methods_by_name
-            safe = {name: _safe(handlers[name], methods[name].input_type, self._parts_max) for name in names}
-            self._server.add_registered_method_handlers(service, safe)
+        methods = descriptor_pool.Default().FindServiceByName(service).methods_by_name
+        safe = {
+            name: _safe(handler, methods[name].input_type, self._parts_max)
+            for name, handler in handlers.items()
+        }
+        self._server.add_registered_method_handlers(service, safe)
 
 
 def shape_of(handler: Any) -> str:

@@ -7,15 +7,13 @@ all its keys from one old shard, its parent. tests/model/split.pml models the ru
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from kvapi.v1 import members_pb2
 from kvnode.errors import ChangeRefused
 from kvnode.limits import SHARDS_MAX
 from kvnode.protocol.placement.cluster_map import REMOVE, ClusterMap, names_in, successor
 from kvnode.types import Index, NodeName, Shard, Term
-
-T = TypeVar("T")
 
 CLUSTER_VERSION_MIN: Final = 5
 INDEX_GAP: Final = 1 << 20
@@ -38,7 +36,7 @@ def children_of(parent: Shard, shards_before: int, shards_after: int) -> range:
     return range(parent, shards_after, shards_before)
 
 
-def rotated(voters: Sequence[T], child: Shard, shards_before: int) -> list[T]:
+def rotated[T](voters: Sequence[T], child: Shard, shards_before: int) -> list[T]:
     """Return a parent's voters in the order of a child. The children prefer different leaders."""
     turn = child // shards_before % len(voters)
     return [*voters[turn:], *voters[:turn]]

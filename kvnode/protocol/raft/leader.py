@@ -26,7 +26,6 @@ from kvnode.types import Entry, Index, NodeName, Seconds, Term
 if TYPE_CHECKING:
     from kvnode.protocol.raft.core import Raft
 
-T = TypeVar("T", int, float)
 
 CLOSE_ENTRIES_MAX: Final = 1_000
 SHORT_RETRY: Final[Seconds] = 0.05
@@ -148,7 +147,11 @@ def _sync_progress(r: Raft, now: Seconds) -> None:
         r.append_wanted.pop(name, None)
 
 
-def quorum_value(r: Raft, own: T, by: Callable[[Progress], T]) -> T:
+# mypyc cannot compile the comparison with the newer syntax. See findings/mypyc_constrained_parameter.sh.
+T = TypeVar("T", int, float)
+
+
+def quorum_value(r: Raft, own: T, by: Callable[[Progress], T]) -> T:  # noqa: UP047
     """Return the highest value that a majority has reached, in both groups if the configuration is joint.
 
     Learners do not count.

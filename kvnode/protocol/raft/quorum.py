@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TypeVar
-
-T = TypeVar("T", int, float)
 
 
 def majority(voters: int) -> int:
@@ -13,7 +10,7 @@ def majority(voters: int) -> int:
     return voters // 2 + 1
 
 
-def reached_by_majority(values: Iterable[T]) -> T:
+def reached_by_majority[T: (int, float)](values: Iterable[T]) -> T:
     """Return the highest value that a majority has reached, given one per voter: 5 for (5, 3, 9)."""
     ordered = sorted(values)
     return ordered[-majority(len(ordered))]

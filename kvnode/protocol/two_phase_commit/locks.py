@@ -22,15 +22,13 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from operator import or_, xor
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from kvcommon.keyspaces import KEY_PREFIX
 from kvnode import rules
 from kvnode.invariant import invariant
 from kvnode.protocol.two_phase_commit.sorted_masks import SortedMasks
 from kvnode.types import Txn, Value
-
-Holder = TypeVar("Holder")
 
 WORK_COUNTED_MIN: Final = 16
 """An operation with less work is not counted, because the request that causes it costs far more."""
@@ -161,7 +159,7 @@ class _SortedLocks:
         return masks // _MASKS_PER_UNIT
 
 
-class LockIndex(Generic[Holder]):
+class LockIndex[Holder]:
     """The locks of many holders, which may conflict with each other.
 
     A set of holders is a bit mask, so a check costs little however many holders share a key or a range.

@@ -7,12 +7,10 @@ the docs from these tables. See Gray 1978, and Gray and Lamport 2006, section 3.
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Final, TypeVar
+from typing import Final
 
 from kvnode.invariant import invariant
 from kvnode.types import Txn
-
-E = TypeVar("E")
 
 
 class State(StrEnum):
@@ -66,7 +64,7 @@ ANCHOR: Final[Table] = {
 """The transitions of the anchor, whose log records the decision."""
 
 
-def next_state(table: dict[tuple[State, E], State], state: State, event: E, txn: Txn) -> State:
+def next_state[E](table: dict[tuple[State, E], State], state: State, event: E, txn: Txn) -> State:
     """Return the state of the transaction after `event`, which must be a valid transition."""
     following = table.get((state, event))
     invariant(following is not None, "transaction %s: %s is invalid in state %s", txn, event, state)

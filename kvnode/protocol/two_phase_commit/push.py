@@ -11,7 +11,7 @@ durably refused its vote. See Taft et al. 2020, section 3.1.1.
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from kvnode.codec.messages import (
     DecideRequest,
@@ -33,8 +33,7 @@ from kvnode.protocol.two_phase_commit.participant import branch_of_votes
 from kvnode.protocol.two_phase_commit.results import merge_votes
 from kvnode.types import Hlc, Shard, Txn
 
-Result = TypeVar("Result")
-Steps = Generator[ShardRequest | list[ShardRequest], Any, Result]
+type Steps[Result] = Generator[ShardRequest | list[ShardRequest], Any, Result]
 
 
 def force_decision(txn: Txn, anchor: Shard) -> Steps[DecideResponse]:
@@ -86,7 +85,7 @@ def _response_to_store(txn: Txn, layout: ResponseLayout | None, votes: dict[Shar
     """
     try:
         return b"" if layout is None else merge_votes(txn, layout, votes).encode()
-    except (InvalidRequest, LookupError):
+    except InvalidRequest, LookupError:
         return b""
 
 

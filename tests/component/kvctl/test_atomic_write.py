@@ -72,7 +72,7 @@ def test_replaced_file_keeps_its_access_control_list(target: Path) -> None:
     )
     try:
         os.setxattr(target, ACL, acl)
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         pytest.skip("the file system has no POSIX ACLs")
     with atomic_write(target):
         pass

@@ -197,7 +197,7 @@ async def worker_process(name: str) -> AsyncIterator[RunSeed]:
                 to_worker.write(f"{seed.scenario} {seed.number}\n".encode())
                 await to_worker.drain()
                 line = await asyncio.wait_for(from_worker.readline(), SEED_TIMEOUT_S)
-            except (TimeoutError, ConnectionError):
+            except TimeoutError, ConnectionError:
                 return None
             return [(rule, message) for rule, message in json.loads(line)["violations"]] if line else None
 

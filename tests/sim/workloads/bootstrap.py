@@ -144,7 +144,7 @@ class BootstrapScenario:
         for name in self.world.nodes:
             try:
                 answer = await endpoint.ask(name, request, MINORITY_WRITE_TIMEOUT_S)
-            except (KvnodeError, PeerUnreachable):
+            except KvnodeError, PeerUnreachable:
                 continue
             # A node that should have stayed down may already have been scheduled to start.
             living = [name for name, sim in self.world.nodes.items() if sim.up and not sim.lost]

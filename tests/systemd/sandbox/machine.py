@@ -19,12 +19,9 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
 
 from tests.systemd.sandbox import namespaces
 from tests.systemd.sandbox.journal import Entry, parse
-
-T = TypeVar("T")
 
 BOOT = Path(__file__).with_name("boot.sh")
 BOOT_TIMEOUT_S = 30.0
@@ -101,7 +98,7 @@ class Machine:
         """Run a command as root in the machine. Raise AssertionError if it fails and `check` is True."""
         return namespaces.run(["nsenter", "--target", str(self.pid), "--all", *command], timeout_s, check)
 
-    def call(self, work: Callable[[], T]) -> T:
+    def call[T](self, work: Callable[[], T]) -> T:
         """Call `work` in the machine's network namespace, and return its result."""
         return namespaces.call_in_network(self.pid, work)
 
@@ -150,7 +147,7 @@ class Machine:
             self.run("journalctl", f"--unit={unit}", "--output=json", "--all", *begin, *options).stdout, since
         )
 
-    def until(self, probe: Callable[[], T], what: str, timeout_s: float = TIMEOUT_S) -> T:
+    def until[T](self, probe: Callable[[], T], what: str, timeout_s: float = TIMEOUT_S) -> T:
         """Poll `probe` until it returns a true value, and return that value."""
         deadline = time.monotonic() + timeout_s
         while not (answer := probe()):

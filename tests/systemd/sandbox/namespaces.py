@@ -10,9 +10,7 @@ import os
 import subprocess
 import threading
 from collections.abc import Callable, Sequence
-from typing import IO, TypeVar
-
-T = TypeVar("T")
+from typing import IO
 
 ENVIRONMENT = {
     "PATH": "/usr/sbin:/usr/bin:/sbin:/bin:/usr/local/bin",
@@ -60,7 +58,7 @@ def run(
     return done
 
 
-def call_in_network(pid: int, work: Callable[[], T]) -> T:
+def call_in_network[T](pid: int, work: Callable[[], T]) -> T:
     """Call `work` in the network namespace of the process `pid`, and return its result.
 
     Namespaces belong to threads, and a new thread inherits those of the thread that starts it. Every socket

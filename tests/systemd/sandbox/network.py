@@ -8,12 +8,9 @@ from __future__ import annotations
 
 import subprocess
 from collections.abc import Callable
-from typing import TypeVar
 
 from tests.systemd.sandbox import namespaces
 from tests.systemd.sandbox.machine import Machine
-
-T = TypeVar("T")
 
 PREFIX = "10.0.0"
 """The prefix that the installed example configurations use."""
@@ -55,7 +52,7 @@ class Network:
         _shorten_arp_timeouts(machine.pid, "eth0")
         return address
 
-    def call(self, work: Callable[[], T]) -> T:
+    def call[T](self, work: Callable[[], T]) -> T:
         """Call `work` in the bridge's namespace, which can reach all machines, and return its result."""
         return namespaces.call_in_network(self.pid, work)
 

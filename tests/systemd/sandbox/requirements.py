@@ -25,7 +25,7 @@ PROGRAMS = {
     "util-linux": ("unshare", "nsenter", "setpriv", "mount"),
     "iproute2": ("ip",),
     "procps": ("kill",),
-    "python3-venv": ("/usr/bin/python3",),
+    "python3": ("/usr/bin/python3",),
 }
 """The required programs, by the Debian package that provides them."""
 

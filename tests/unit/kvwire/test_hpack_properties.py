@@ -55,7 +55,7 @@ def library_decode(block: bytes, table_size: int = 0) -> list[Field] | str:
     decoder.max_allowed_table_size = decoder.header_table_size = table_size
     try:
         return [(bytes(name), bytes(value)) for name, value in decoder.decode(block, raw=True)]
-    except (HPACKError, IndexError, ValueError):
+    except HPACKError, IndexError, ValueError:
         return "error"
 
 

@@ -6,30 +6,31 @@ const byId = (id) => document.getElementById(id);
 
 // ---- Live updates ----
 
-Object.assign(Idiomorph.defaults.callbacks, {
-  beforeAttributeUpdated: (name) => name !== "open",
-  beforeNodeMorphed(old, fresh) {
+// htmx reports the steps of a morph only to extensions.
+htmx.registerExtension("console", {
+  htmx_before_morph_attr: (_, { attrName }) => attrName !== "open",
+  htmx_before_morph_node(_, { oldNode: old, newNode: fresh }) {
     if (!old.id || old.id !== fresh.id) return true;
     if (old.dataset.chart) old.dataset.chart = fresh.dataset.chart;
     return !old.dataset.chart && !("keep" in old.dataset);
   },
 });
 
-document.addEventListener("htmx:beforeRequest", (event) => {
+document.addEventListener("htmx:before:request", (event) => {
   const isFinal = event.target.id === "main" && !("live" in byId("page").dataset);
   if (document.hidden || isFinal || !byId("paused").hidden) event.preventDefault();
 });
-document.addEventListener("htmx:beforeSwap", ({ target, detail }) => {
-  byId("offline").hidden = !detail.isError;
+document.addEventListener("htmx:after:request", (event) => {
+  const { response, text } = event.detail.ctx;
+  const isError = response.status >= 400;
+  byId("offline").hidden = !isError;
   // During an outage, a key's page has no editor. That must not discard what the user has typed.
   const draft = document.querySelector("#edit textarea");
   const isEdited = draft && ("unsaved" in draft.dataset || draft.value !== draft.defaultValue);
-  if (target.id === "main" && isEdited && !detail.serverResponse.includes('id="edit"')) detail.shouldSwap = false;
+  if (isError || (event.target.id === "main" && isEdited && !text.includes('id="edit"'))) event.preventDefault();
 });
-for (const name of ["htmx:sendError", "htmx:timeout"]) {
-  document.addEventListener(name, () => (byId("offline").hidden = false));
-}
-document.addEventListener("htmx:afterSwap", (event) => event.target.id !== "status" && drawCharts());
+document.addEventListener("htmx:error", () => (byId("offline").hidden = false));
+document.addEventListener("htmx:after:swap", (event) => event.target.id !== "status" && drawCharts());
 
 byId("pause").addEventListener("click", (event) => {
   byId("paused").hidden = !byId("paused").hidden;

@@ -74,7 +74,7 @@ spec:
         {{- if .Values.zones.enabled }}
         - name: zone
           {{- include "kvnode.container" . | nindent 10 }}
-          command: [/usr/bin/python3, /etc/kvnode/config/zone.py, $(NODE_NAME), {{ quote .Values.zones.label }}]
+          command: [/opt/kvnode/bin/python, /etc/kvnode/config/zone.py, $(NODE_NAME), {{ quote .Values.zones.label }}]
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}

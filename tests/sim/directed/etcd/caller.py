@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from kvapi.v1 import etcd_pb2 as pb
 from kvapi.v1.keyspaces_pb2 import KeyspaceCreate, KeyspaceRequest, KeyspaceRetention
@@ -33,7 +33,6 @@ ALL: dict[str, Any] = {"key": b"\0", "range_end": b"\0"}
 COMPACTED = "required revision has been compacted"
 _METHODS = {method.path.rpartition("/")[2]: method for method in METHODS}
 _CHANGE = next(method for method in KEYSPACE_METHODS if method.path.endswith("/ChangeKeyspace"))
-_T = TypeVar("_T")
 
 
 class EtcdError(Exception):
@@ -69,7 +68,7 @@ class Caller:
         session.sender = GrpcioSender(task)
         task.add_done_callback(session.release)
 
-    async def _on_node(self, work: Coroutine[Any, Any, _T]) -> _T:
+    async def _on_node[T](self, work: Coroutine[Any, Any, T]) -> T:
         try:
             return await self._group.create_task(work)
         except KvnodeError as error:

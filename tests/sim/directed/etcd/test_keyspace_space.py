@@ -100,7 +100,7 @@ async def fill(write: Callable[[bytes], Awaitable[object]], writers: int = 1) ->
             try:
                 await write(b"%d/%d" % (writer, number))
                 rejections = 0
-            except (NoSpace, EtcdError):
+            except NoSpace, EtcdError:
                 rejections += 1
                 if rejections == 3:
                     return

@@ -53,7 +53,7 @@ async def fill(cluster: SimulatedCluster, write: Callable[[bytes], Awaitable[obj
         key = b"%02d" % len(keys)
         try:
             await write(key)
-        except (KvError, EtcdError):
+        except KvError, EtcdError:
             rejections += 1
             await asyncio.sleep(1.5)
         else:

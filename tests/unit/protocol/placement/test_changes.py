@@ -312,7 +312,7 @@ def test_map_stays_valid_after_any_sequence_of_changes(
     for change, down, waiting in steps:
         try:
             following = decide(known, change, view(sorted(down), waiting)).map
-        except (ChangeRefused, InvalidRequest):
+        except ChangeRefused, InvalidRequest:
             continue
         assert following.epoch == known.epoch + (following is not known)
         for name in removable_members(following):
