@@ -67,7 +67,7 @@ exec catatonit -P
 _DEBOOTSTRAP = """
 mkdir "$1/tree"; mount -t tmpfs -o mode=755 tmpfs "$1/tree"
 debootstrap --variant=minbase --include=ca-certificates "$2" "$1/tree"
-cp -a "$1/python/." "$1/tree/usr/local"
+rm -r "$1/python/conda-meta"; cp -a "$1/python/." "$1/tree/usr/local"
 rm -rf "$1"/tree/var/cache/apt/archives/*.deb
 tar -C "$1/tree" --one-file-system -cf "$1/base.tar" .
 """
