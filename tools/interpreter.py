@@ -11,10 +11,14 @@ from tools import wheels
 VERSION = "3.14.8"
 """The release that the Debian package contains. Its minor version is that of .python-version."""
 MINOR_VERSION = VERSION.rpartition(".")[0]
-_OMITTED_PACKAGES = ("ca-certificates", "ld_impl", "libgcc", "libgomp", "ncurses", "pip", "readline", "tk")
+_OMITTED_PACKAGES = (
+    *("ca-certificates", "libgcc"),
+    *("_openmp_mutex", "ld_impl", "libgomp", "libpython", "ncurses", "pip", "readline", "tk"),
+)
 """The system provides the certificates and libgcc, and kvnode does not use the others."""
 _OMITTED_DIRECTORIES = (
-    *("conda-meta", "etc", "include", "share/doc", "share/man", "x86_64-*", "aarch64-*", "lib/pkgconfig"),
+    *("conda-meta", "etc", "include", "x86_64-*", "aarch64-*", "lib/cmake", "lib/pkgconfig"),
+    *("share/doc", "share/info", "share/man", "share/python_compiler_compat"),
     *(f"lib/python{MINOR_VERSION}/{name}" for name in ("config-*", "ensurepip", "idlelib", "tkinter")),
     "**/__pycache__",
 )

@@ -15,11 +15,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, is_dataclass
 from datetime import timedelta
 from numbers import Number
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, TypeVar, overload
 
 from kvclient import _hints
 from kvclient.errors import InvalidJson, OutcomeUnknown
 from kvcommon.histogram import Histogram, merged
+
+# pyright would infer that a type parameter is invariant. See findings/pyright_frozen_dataclass_variance.sh.
+_Sum = TypeVar("_Sum", bound=int | None, default=int | None, covariant=True)
 
 _DATA = (bytes, bytearray, memoryview, str, Number, Mapping, list, tuple, set, frozenset, enum.Enum)
 _FALSE_DOCUMENTS = (b"false", b"null")
@@ -412,13 +415,13 @@ def _unknown_result(message: str, advice: str) -> OutcomeUnknown:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
-class IncrementResult[Sum: int | None = int | None](_Result):
+class IncrementResult(_Result, Generic[_Sum]):
     """The result of an increment. It is true if the increment was applied, and it compares like its `value`.
 
     The optional type argument is the type of `value`. A strong increment returns an `IncrementResult[int]`.
     """
 
-    value: Sum
+    value: _Sum
     """The key's number after the operation. It is None for an eventual increment."""
     out_of_bounds: bool
     """True if nothing was added, because the sum would have violated `min` or `max`."""

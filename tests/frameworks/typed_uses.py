@@ -25,6 +25,12 @@ def result_classes_need_no_type_argument(kv: kvclient.Client) -> list[IncrementR
     return [kv.increment("n"), kv.increment("n", consistency="eventual")]
 
 
+def watch_of_changes_is_also_a_watch_of_all_events(
+    blocking: kvclient.Watch[kvclient.Change], asynchronous: kvclient.AsyncWatch[kvclient.Change]
+) -> tuple[kvclient.Watch, kvclient.AsyncWatch]:
+    return blocking, asynchronous
+
+
 def get_many_keeps_the_type_of_its_keys(kv: kvclient.Client, names: list[str], raw: set[bytes]) -> None:
     assert_type(kv.get_many(names), dict[str, Value | None])
     assert_type(kv.get_many(raw), dict[bytes, Value | None])
