@@ -76,6 +76,6 @@ def environment() -> Path:
         bytecode = ("-q", "-f", "-j0", "--invalidation-mode=unchecked-hash", "-s", target, "-p", PREFIX)
         wheels.run(python, "-B", "-m", "compileall", *bytecode, target / "lib")
         wheels.run("chmod", "+x", target / "bin/kvnode", target / "bin/kvctl")
-        wheels.run("chmod", "--recursive", "u=rwX,go=rX", target)
+        wheels.run("chmod", "--recursive", "u=rwX,go=rX,g-s", target)
 
     return wheels.cached("deb-environment", _ENVIRONMENT_INPUTS, build, os.environ.get(OPT_LEVEL, ""))

@@ -12,10 +12,13 @@ VERSION = "3.14.8"
 """The release that the Debian package contains. Its minor version is that of .python-version."""
 MINOR_VERSION = VERSION.rpartition(".")[0]
 _OMITTED_PACKAGES = (
-    *("ca-certificates", "libgcc"),
+    *("ca-certificates", "libffi", "libgcc"),
     *("_openmp_mutex", "ld_impl", "libgomp", "libpython", "ncurses", "pip", "readline", "tk"),
 )
-"""The system provides the certificates and libgcc, and kvnode does not use the others."""
+"""The system provides the first three, and kvnode does not use the others.
+
+With conda-forge's libffi, `import ctypes` raises MemoryError in the sandbox of the systemd unit.
+"""
 _OMITTED_DIRECTORIES = (
     *("conda-meta", "etc", "include", "x86_64-*", "aarch64-*", "lib/cmake", "lib/pkgconfig"),
     *("share/doc", "share/info", "share/man", "share/python_compiler_compat"),

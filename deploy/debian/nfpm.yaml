@@ -13,6 +13,7 @@ description: |
   command-line tool kvctl.
 depends:
   - libc6 (>= ${GLIBC})
+  - libffi8
   - libstdc++6
   - procps # The unit reloads a node with /bin/kill.
   - systemd (>= 252)

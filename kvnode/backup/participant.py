@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from kvapi.v1 import backup_pb2, backup_peer_pb2
+from kvcommon.futures import shield
 from kvnode import limits, rules
 from kvnode.backup.shard_delta import ShardDelta, has_changes_since
 from kvnode.backup.shard_snapshot import ShardSnapshot, append_slice, commits_of, name_of, votes_of
@@ -251,7 +252,7 @@ class BackupParticipant:
             raise InvalidRequest(
                 "number", f"is {read.number}, but the next chunk of shard {read.shard} is {reader.count}"
             )
-        return backup_peer_pb2.ReadSnapshotResponse(read=await asyncio.shield(reader.last))
+        return backup_peer_pb2.ReadSnapshotResponse(read=await shield(reader.last))
 
     async def _next_chunk(
         self, shard: Shard, reader: _ShardReader, commits: Iterable[backup_peer_pb2.CommittedTransaction]

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from grpc import StatusCode
 
+from kvcommon.futures import shield
 from kvnode.api.auth.authorizer import UNAUTHENTICATED_SIZE_BYTES_MAX
 from kvnode.codec.messages import KeyspaceDescribe, KeyspaceRequest
 from kvnode.errors import ErrorKind, KeyspaceError, KvnodeError, OutcomeUnknown, PermissionDenied
@@ -155,7 +156,7 @@ class Gateway:
         if probe is None or probe.done():
             probe = self._backend.tasks.start(self._probe(is_linearizable), "check a keyspace's health")
             self._probes[is_linearizable] = probe
-        return "STOPPING" if probe is None else await asyncio.shield(probe)
+        return "STOPPING" if probe is None else await shield(probe)
 
     async def _probe(self, is_linearizable: bool) -> str:
         request = KeyspaceRequest(describe=KeyspaceDescribe(linearizable=is_linearizable))

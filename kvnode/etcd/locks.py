@@ -8,13 +8,13 @@ A candidate keeps waiting while there is no leader, because it could not delete 
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncGenerator, Awaitable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
 from kvapi.v1 import etcd_pb2
+from kvcommon.futures import shield
 from kvcommon.key_text import quote_key
 from kvnode.codec.messages import (
     EtcdCompare,
@@ -153,7 +153,7 @@ async def _queue(
         raise Unavailable(f"{backend.me} is stopping; use another node")
     created = 0
     try:
-        created = await asyncio.shield(entering)
+        created = await shield(entering)
         earlier = _candidates(name)
         earlier.sort_order = DESCEND
         earlier.max_create_revision = created - 1  # It is never 0, because the first revision of a key is 2.

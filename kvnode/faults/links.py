@@ -11,6 +11,7 @@ import random
 from collections.abc import Callable, Hashable, Mapping
 
 from kvapi.v1 import fault_pb2
+from kvcommon.futures import shield
 from kvnode.codec.messages import AppendRequest, HeartbeatRequest
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.timeouts import Timer
@@ -122,7 +123,7 @@ class DelaySlot:
     async def wait(self) -> None:
         """Wait until all earlier messages have left the lane."""
         if self._before is not None:
-            await asyncio.shield(self._before)
+            await shield(self._before)
 
     def leave(self) -> None:
         """Release the next message in a later loop iteration, once all earlier messages have left too."""

@@ -14,6 +14,7 @@ from typing import Final
 import structlog
 
 from kvapi.v1 import observability_pb2 as pb
+from kvcommon.futures import shield
 from kvcommon.history import merge_intervals
 from kvnode.history.database import STEPS_MS, TIME_MS_MAX, Database, StoredTrace
 from kvnode.history.episodes import CLIENT_CAUSES, OWN_CAUSES
@@ -142,7 +143,7 @@ class History:
         result.add_done_callback(self._on_queried)
         with suppress(TimeoutError):
             # A cancelled query still occupies the thread's queue, so it must keep counting.
-            return await asyncio.wait_for(asyncio.shield(result), QUERY_TIMEOUT)
+            return await asyncio.wait_for(shield(result), QUERY_TIMEOUT)
         return None
 
     def _on_queried(self, _: object) -> None:

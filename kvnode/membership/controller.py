@@ -23,6 +23,7 @@ from typing import Any
 import structlog
 
 from kvapi.v1 import access_pb2, backup_pb2, cluster_pb2, members_pb2, message_pb2
+from kvcommon.futures import shield
 from kvcommon.member_names import node_of
 from kvnode import cluster_version
 from kvnode.codec.messages import Command, HeartbeatResponse
@@ -153,7 +154,7 @@ class ClusterMapController(Subsystem):
     async def until_stored(self) -> None:
         """Wait until the current map is on the disk."""
         if self._written is not None:
-            await asyncio.shield(self._written)
+            await shield(self._written)
 
     def _switch_to(self, cluster_map: ClusterMap) -> None:
         self.map = cluster_map

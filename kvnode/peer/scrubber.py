@@ -15,6 +15,7 @@ from dataclasses import dataclass
 import structlog
 
 from kvapi.v1 import replication_pb2
+from kvcommon.futures import shield
 from kvnode.errors import Corrupt, KvnodeError, NotLeader
 from kvnode.peer.leadership_transfer import LeadershipTransfer
 from kvnode.peer.snapshots import Snapshots
@@ -183,7 +184,7 @@ class Scrubber(Subsystem):
         replica.read(confirmed, self._loop.time())
         self.driver.wake(shard)
         if await confirmed > replica.flushed:
-            await asyncio.shield(self.flusher.flush())
+            await shield(self.flusher.flush())
         await self.snapshots.send(to, shard, "the follower asked for a repair")
         return replication_pb2.RepairResponse()
 

@@ -28,6 +28,7 @@ import google_crc32c
 import structlog
 
 from kvapi.v1 import replication_pb2
+from kvcommon.futures import shield
 from kvnode import limits
 from kvnode.errors import Corrupt, CorruptRow, KvnodeError
 from kvnode.observability.background_spans import BackgroundTracer
@@ -296,7 +297,7 @@ class Snapshots:
                 return replication_pb2.InstallSnapshotResponse(success=False)
             if not request.done:
                 return None
-            await asyncio.shield(self._start_install(incoming, request))
+            await shield(self._start_install(incoming, request))
         except (Corrupt, ValueError, OutOfSpace) as error:
             self.not_installed += 1
             self._discard(incoming)
@@ -342,7 +343,7 @@ class Snapshots:
         write = partial(incoming.write, self.disk, self.store, incoming.take(), request.done, pace)
         step = asyncio.ensure_future(self.store_worker.submit(write))
         step.add_done_callback(self._on_step_done)
-        await asyncio.shield(step)
+        await shield(step)
         return self._may_write(incoming)
 
     def _on_step_done(self, step: asyncio.Future[None]) -> None:

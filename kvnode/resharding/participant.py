@@ -18,6 +18,7 @@ from functools import partial
 import structlog
 
 from kvapi.v1 import cluster_pb2, members_pb2
+from kvcommon.futures import shield
 from kvcommon.key_text import quote_key
 from kvnode.errors import CorruptRow, StaleDataDir
 from kvnode.membership.controller import ClusterMapController
@@ -238,7 +239,7 @@ class SplitParticipant(Subsystem):
         try:
             # The coordinator may cancel its call, but a flush must finish.
             flush = self._flushes.start(self.storage.flusher.flush(), "flush for a split")
-            if flush is None or not await asyncio.shield(flush):
+            if flush is None or not await shield(flush):
                 raise OutOfSpace(f"{self.me} cannot flush")
         finally:
             copy.is_urgent = was_urgent or self._map.is_frozen

@@ -30,7 +30,12 @@ GUARDED = {
     "client/kvwire/client/direct.py": {"select.poll", "select.POLLIN", "select.POLLOUT"},
     "client/kvwire/client/loop_thread.py": {"signal.pthread_sigmask", "signal.SIG_BLOCK", "signal.SIGPIPE"},
     "client/kvwire/core/addresses.py": {"socket.AF_UNIX", "socket.SO_REUSEPORT"},
-    "client/kvwire/core/credentials.py": {"os.memfd_create", "/proc/self/fd", "/proc/self/fd/"},
+    "client/kvwire/core/credentials.py": {
+        "ctypes.CDLL",
+        "os.memfd_create",
+        "/proc/self/fd",
+        "/proc/self/fd/",
+    },
     "client/kvwire/server/handshakes.py": {"select.POLLRDHUP"},
     # These modules skip a step without POSIX.
     "client/kvcommon/interrupts.py": {"os.set_blocking"},

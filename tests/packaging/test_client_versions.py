@@ -24,6 +24,7 @@ BOUNDS = dict(requirement.split(">=") for requirement in wheels.requirements("kv
 TEST_TOOLS = (
     "anyio",
     "hypothesis",
+    "pydantic",
     "pytest",
     "pytest-asyncio",
     "pytest-timeout",

@@ -96,7 +96,7 @@ def test_cibuildwheel_accepts_its_configuration(directory: str) -> None:
     found = subprocess.check_output(
         [sys.executable, "-m", "cibuildwheel", *options, directory], cwd=ROOT, text=True
     )
-    assert found.split() == [f"cp3{minor}-manylinux_x86_64" for minor in (11, 12, 13, 14)]
+    assert found.split() == [f"cp3{minor}-manylinux_x86_64" for minor in (14, 15)]
 
 
 def test_release_notes_are_the_first_section_of_the_changelog() -> None:

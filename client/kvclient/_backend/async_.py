@@ -27,6 +27,7 @@ from kvclient.errors import InvalidArgument
 from kvclient.types import StrOrBytes
 from kvcommon.auth_channel import authenticated
 from kvcommon.credentials import Credentials
+from kvcommon.futures import shield
 from kvcommon.transport import async_channel
 from kvcommon.watch_stream import AsyncWatchStream
 
@@ -227,7 +228,7 @@ async def run_to_completion(run: Callable[[], Coroutine[Any, Any, None]]) -> Non
     """Run cleanup work and wait for it. If the caller is cancelled, the work continues in the background."""
     task = asyncio.get_running_loop().create_task(run(), name="kvclient close")
     _retain(task, _closing)
-    await asyncio.shield(task)
+    await shield(task)
 
 
 def run_from_accessor(run: Callable[[], Any], error: Exception) -> None:

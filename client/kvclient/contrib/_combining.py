@@ -15,6 +15,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from kvclient import KvError
+from kvcommon.futures import shield
 
 
 class _Batch:
@@ -68,7 +69,7 @@ class _AsyncQueue:
         items, task = self._open
         index = len(items)
         items.append(item)
-        return (await asyncio.shield(task))[index]
+        return (await shield(task))[index]
 
     async def _run[Item, Result](
         self, items: list[Item], run: Callable[[list[Item]], Awaitable[Sequence[Result]]]

@@ -140,14 +140,26 @@ def _harden(context: ssl.SSLContext) -> None:
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
 
 
+def _create_memory_file() -> int:
+    """Return the descriptor of a new file in memory, or -1 if the system cannot create one."""
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create("pair.pem")
+    # conda-forge builds Python for an old C library, but the one that it runs with has the function.
+    import ctypes
+
+    memfd_create = getattr(ctypes.CDLL(None), "memfd_create", None)
+    close_on_exec = 1
+    return -1 if memfd_create is None else int(memfd_create(b"pair.pem", close_on_exec))
+
+
 def _load(context: ssl.SSLContext, key: bytes, chain: bytes) -> None:
     """Load a private key and its certificate chain into `context`.
 
     The ssl module reads keys only from files, so this uses a short-lived file that other users cannot read.
     """
     pair = private_key_pem(key) + certificates_pem(chain)
-    if hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
-        with open(os.memfd_create("pair.pem"), "wb", buffering=0) as file:
+    if os.path.isdir("/proc/self/fd") and (descriptor := _create_memory_file()) >= 0:
+        with open(descriptor, "wb", buffering=0) as file:
             file.write(pair)
             context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
         return

@@ -11,7 +11,7 @@ from importlib import import_module
 from typing import Any
 
 LINUX_ONLY = {
-    "ctypes": "adjtimex malloc_trim mallopt prctl",
+    "ctypes": "adjtimex malloc_trim mallopt memfd_create prctl",
     "fcntl": "F_[GS]ETPIPE_SZ F_OFD_.*",
     "mmap": "MADV_(NO)?HUGEPAGE MAP_POPULATE",
     "os": "O_DIRECT O_NOATIME O_PATH O_TMPFILE copy_file_range eventfd.* fdatasync [gs]etres[gu]id .*xattr "
@@ -73,6 +73,7 @@ def imitate_macos() -> None:
     selectors = import_module("selectors")
     selectors.DefaultSelector = selectors.PollSelector
     remove(LINUX_ONLY)
+    os.process_cpu_count = os.cpu_count  # The module does this where it has no `sched_getaffinity`.
     sys.addaudithook(audit)
     os.stat = stat
 
