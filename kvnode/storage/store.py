@@ -776,15 +776,13 @@ class LmdbStore:
         sums = Sums()
         rows = self._reader.rows(txn, shard, root, b"", None, False, sums)
         comparison = self._compare_with_digest(txn, root, sums)
-        parts: list[Iterable[Row]] = [rows, comparison]
         try:
-            yield chain.from_iterable(parts)
+            yield chain(rows, comparison)
         finally:
             # The reader slot is freed only when the last reference to the transaction is gone, not on abort.
             # A traceback may keep the iterator alive, so close it to drop its reference.
             rows.close()
             comparison.close()
-            parts.clear()  # In Python 3.12, a generator closed before its start keeps its arguments.
             txn.abort()
 
     def _compare_with_digest(self, txn: Any, root: bytes, sums: Sums) -> Generator[Row]:

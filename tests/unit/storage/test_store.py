@@ -129,10 +129,7 @@ def test_store_scan_is_unaffected_by_later_commits(store: Store) -> None:
 
 
 def test_store_closed_snapshot_frees_its_reader_although_rows_are_referenced(store: Store) -> None:
-    """The traceback of a failed transfer keeps the rows alive, which must not exhaust the readers.
-
-    On Python 3.12.15 and 3.13.0, closing a generator that has not started does not release its arguments.
-    """
+    """The traceback of a failed transfer keeps the rows alive, which must not exhaust the readers."""
     store.commit({1: [(b"a", b"1"), (b"b", b"2")]})
     kept = []
     for _ in range(store_module.READERS_MAX + 1):
