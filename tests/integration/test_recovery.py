@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import json
 import os
 import signal
 import subprocess
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -20,11 +21,14 @@ import kvclient
 from kvapi.v1.backup_pb2 import BackupChunk
 from kvcommon.backup_catalog import POSITION, Catalog
 from kvcommon.backup_merge import temporary_database
+from kvcommon.hashing import shard_of
 from kvcommon.times import time_text
-from kvctl.cli.errors import ExitCode
+from kvctl.cli.errors import CliError, ExitCode
 from kvctl.playground.cluster import Playground
 from kvctl.recovery import follower
 from kvctl.recovery.comparison import Comparison
+from kvctl.recovery.deletions import Deletions
+from kvctl.remote.backup_stream import BackupStream
 from tests.integration.test_interrupted_commands import TIMEOUT_S, started
 from tests.support import harness
 from tests.support.cluster import create_cluster, start_cluster
@@ -357,11 +361,149 @@ def test_key_that_is_created_and_deleted_while_the_plan_waits_is_a_conflict_or_a
         if is_restarted:
             cluster.stop("n1")
             cluster.start("n1")
-            assert "may have come back" in command("restore apply").out
+            assert "3 keys may have come back" in command("restore apply").out
             assert contents(kv) == orders(3)
         else:
-            assert "deleted again since" in command("restore apply", 3).out
+            assert "deleted again since" in " ".join(command("restore apply", 3).out.split())
             assert contents(kv) == {"order/0": "paid", "order/2": "paid"}
+
+
+def flicker(kv: kvclient.Client, *keys: str) -> None:
+    """Create keys and delete them again, as an application does with a job or a session."""
+    kv.put_many(dict.fromkeys(keys, "cancelled"))
+    kv.delete_many(keys)
+
+
+def plan_orders(kv: kvclient.Client, command: Run, count: int) -> None:
+    kv.put_many(orders(count))
+    command("backup file")
+    kv.delete_prefix("order/")
+    command("restore plan file --prefix order/")
+
+
+def before_commit(monkeypatch: pytest.MonkeyPatch, action: Callable[[int], object]) -> None:
+    """Call `action` with the number of each transaction, after the restore has last looked at its keys."""
+    commit = kvclient.Txn.commit
+    numbers = itertools.count()
+
+    def delayed(txn: kvclient.Txn) -> kvclient.TxnResult:
+        action(next(numbers))
+        return commit(txn)
+
+    monkeypatch.setattr(kvclient.Txn, "commit", delayed)
+
+
+@pytest.mark.parametrize("count", [10, 200], ids=["across shards", "many transactions"])
+def test_key_that_is_created_and_deleted_after_a_reversal_stays_deleted(
+    kv: kvclient.Client, command: Run, count: int
+) -> None:
+    plan_orders(kv, command, count)
+    expected = orders(count)
+    for key in ("order/1", "order/2"):
+        command("restore apply", 3 * (len(expected) < count))
+        command("restore apply --reverse")
+        flicker(kv, key)
+        del expected[key]
+    assert command("restore apply -o json", 3).json["remarks"] == []
+    assert contents(kv) == expected
+
+
+def test_reversal_does_not_create_a_key_that_was_created_and_deleted_after_the_restore(
+    kv: kvclient.Client, command: Run
+) -> None:
+    command("backup file")
+    kv.put_many(orders(3))
+    command("restore plan file --prefix order/ --until now --delete")
+    command("restore apply")
+    flicker(kv, "order/1")
+    assert "changed since it was restored" in " ".join(command("restore apply --reverse", 3).out.split())
+    assert contents(kv) == {"order/0": "paid", "order/2": "paid"}
+
+
+def test_keys_that_are_created_and_deleted_during_the_restore_stay_deleted(
+    kv: kvclient.Client, command: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only keys of the transaction that is in flight may exist for a moment, and not those of later ones."""
+    plan_orders(kv, command, 300)
+    cancelled = [key for key in orders(300) if key.endswith("7")]
+    before_commit(monkeypatch, lambda number: number or flicker(kv, *cancelled))
+    with kv.watch(prefix="order/", kinds="put", resync=False) as watch:
+        result = command("restore apply -o json", 3).json
+        kv.put("order/end", "v")
+        puts = list(itertools.takewhile(lambda change: change.key != b"order/end", watch))
+    kv.delete("order/end")
+    assert (result["written"], result["conflict"], result["remarks"]) == (270, 30, [])
+    assert contents(kv) == {key: "paid" for key in orders(300) if key not in cancelled}
+    brief = [change for change in puts if change.text == "paid" and change.key.decode() in cancelled]
+    assert len({(change.shard, change.revision) for change in brief}) == 1
+
+
+def test_restore_continues_if_its_watch_misses_changes(
+    kv: kvclient.Client, command: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plan_orders(kv, command, 200)
+    last = max(orders(200), key=lambda key: (shard_of(key.encode(), 2), key))
+    next_event = kvclient.Watch.next
+    failures = [kvclient.Compacted("the changes are no longer retained")]
+
+    def lose_changes(watch: kvclient.Watch, wait_timeout: float) -> object:
+        if wait_timeout and failures:
+            flicker(kv, last)
+            raise failures.pop()
+        return next_event(watch, wait_timeout)
+
+    monkeypatch.setattr(kvclient.Watch, "next", lose_changes)
+    assert "64 keys may have come back" in command("restore apply", 3).out
+    assert contents(kv).keys() == orders(200).keys() - {last}
+
+
+def test_deletions_are_followed_through_a_split(command: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    with start_cluster(1, shards=1) as cluster, harness.connect_sync(cluster) as kv:
+        monkeypatch.setenv("KVCTL_ENDPOINTS", cluster.endpoints[0])
+        plan_orders(kv, command, 300)
+        command("restore apply")
+        before_commit(monkeypatch, lambda number: number == 1 and kvctl(cluster, "split", "4", "--yes"))
+        command("restore apply --reverse")
+        flicker(kv, "order/1")
+        assert command("restore apply -o json", 3).json["remarks"] == []
+        assert contents(kv).keys() == orders(300).keys() - {"order/1"}
+
+
+def test_interrupted_reversal_leaves_no_key_in_conflict(
+    kv: kvclient.Client, command: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plan_orders(kv, command, 200)
+    command("restore apply")
+    confirm = Deletions.confirm
+    numbers = itertools.count()
+
+    def interrupt(deletions: Deletions, revisions: dict[bytes, int]) -> set[bytes] | None:
+        if next(numbers) == 2:
+            raise kvclient.Unavailable("the cluster is gone")
+        return confirm(deletions, revisions)
+
+    monkeypatch.setattr(Deletions, "confirm", interrupt)
+    command("restore apply --reverse", 4)
+    assert "64 keys may have come back" in command("restore apply").out
+    assert contents(kv) == orders(200)
+
+
+def test_plan_reads_the_cluster_again_if_a_node_loses_its_snapshot(
+    kv: kvclient.Client, command: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kv.put_many(orders(10))
+    command("backup file")
+    kv.delete("order/1")
+    read = BackupStream.__iter__
+
+    def lose_snapshot(stream: BackupStream) -> Iterator[BackupChunk]:
+        monkeypatch.setattr(BackupStream, "__iter__", read)
+        yield from stream.read_shard(0)
+        raise CliError(ExitCode.UNAVAILABLE, "UNAVAILABLE", "n1 no longer has the backup")
+
+    monkeypatch.setattr(BackupStream, "__iter__", lose_snapshot)
+    planned = command("restore plan file --prefix order/ -o json").json
+    assert (planned["create"], planned["equal"]) == (1, 9)
 
 
 @pytest.mark.parametrize("has_committed", [False, True])

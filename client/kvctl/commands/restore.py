@@ -7,6 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -91,10 +92,10 @@ def plan_(
     from kvapi.v1.backup_pb2 import BeginBackupRequest
     from kvcommon.backup_merge import temporary_database
     from kvctl.recovery.comparison import Comparison
-    from kvctl.remote.backup_stream import BackupStream
+    from kvctl.remote.backup_stream import read_snapshot
 
     selected = native_prefix(context, prefix, keyspace)
-    began_ms = int(time.time() * 1000)
+    began_ms = _now_ms()
     at_ms = optional_time_ms("--at", at)
     until_ms = optional_time_ms("--until", until)
     if delete and until is None:
@@ -112,15 +113,16 @@ def plan_(
         if until_ms is not None and until_ms < began_ms:
             later_ms = cuts.add_those_around(until_ms, comparison)
         deletes = cuts.deletes_of_own_delta(selected)
-        with BackupStream(context, BeginBackupRequest(prefix=selected)) as stream:
-            live = stream.begun.header
-            now_ms = int(time.time() * 1000)
-            comparison.add_cluster(_shown(context, "Reading the cluster", stream), now_ms)
+        live = read_snapshot(
+            context,
+            BeginBackupRequest(prefix=selected),
+            lambda chunks: comparison.add_cluster(_shown(context, "Reading the cluster", chunks), _now_ms()),
+        )
         if keyspace and not comparison.has_keyspace(keyspace):
             raise usage(
                 f"neither the backup nor the cluster has a keyspace {keyspace}", "see kvctl etcd list"
             )
-        changes = comparison.changes(len(live.cut), now_ms, until_ms, delete)
+        changes = comparison.changes(len(live.cut), _now_ms(), until_ms, delete)
         keyspaces = comparison.live_keyspaces
         subject = Subject(live.cluster_id, live.generation, path, header.taken_ms, keyspaces, list(live.cut))
         write_plan(file, subject, changes)
@@ -128,6 +130,10 @@ def plan_(
     with open_plan(file) as plan:
         later = None if until is None else time_text(later_ms) if later_ms else "now"
         return _describe_plan(context, plan, file, comparison.counts, later, remarks)
+
+
+def _now_ms() -> int:
+    return int(time.time() * 1000)
 
 
 def _remarks(
@@ -326,11 +332,12 @@ def apply_(
     The command lists such conflicts, and then exits with code 3. It records its progress in the plan, so it
     can be repeated after a failure or an interruption.
     """
-    from kvctl.recovery.application import CHANGED_SINCE_RESTORE, TO_APPLY, TO_REVERSE, apply
+    from kvctl.recovery.application import CHANGED_SINCE_RESTORE, TO_APPLY, TO_REVERSE, Application
+    from kvctl.recovery.deletions import Deletions
+    from kvctl.remote.backup_stream import read_snapshot
     from kvctl.remote.store import open_client
 
     states = TO_REVERSE if reverse else TO_APPLY
-    remarks: list[str] = []
     with open_plan(file) as plan:
         _check_namespace(context, plan, file)
         _check_cluster(context, plan.subject, file)
@@ -340,9 +347,9 @@ def apply_(
                 open_client(context.without_namespace()) as client,
                 track_progress("Restoring", "key", context.as_json, is_logged=True) as progress,
             ):
-                may_create = not reverse and plan.counts()[State.PLANNED]
-                deleted = _deleted_since(context, plan.subject, remarks.append) if may_create else ()
-                written = apply(plan, client, states, deleted, lambda done: progress.advance_to(done, total))
+                deletions = Deletions(plan, client, partial(read_snapshot, context))
+                application = Application(plan, client, deletions)
+                application.run(states, lambda done: progress.advance_to(done, total))
         except CliError as failure:
             advice = "" if failure.code is ExitCode.OUTCOME_UNKNOWN else failure.hint
             failure.hint = "; ".join(filter(None, (advice, "repeat the command to continue")))
@@ -353,6 +360,8 @@ def apply_(
             not reverse or each.reason == CHANGED_SINCE_RESTORE for each in plan.changes(State.CONFLICT)
         )
         parts = list(_listed(context, plan, file, "Conflicts, which were not written", State.CONFLICT))
+    written = application.written
+    remarks = [_unchecked_warning(application.unchecked)] if application.unchecked else []
     summary = f"{'reversed' if reverse else 'restored'}  {count_text(written, 'key')}"
     earlier = counts[State.REVERSED if reverse else State.RESTORED] - written
     others = (
@@ -371,21 +380,11 @@ def apply_(
     return Result(data, parts, ExitCode.COMPARE_FAILED if has_failed else ExitCode.OK)
 
 
-def _deleted_since(context: Context, subject: Subject, warn: Callable[[str], None]) -> Iterator[bytes]:
-    """Yield the keys that have been deleted since the plan was made, as far as the leaders know them."""
-    from kvapi.v1.backup_pb2 import BeginBackupRequest
-    from kvctl.remote.backup_stream import BackupStream
-
-    request = BeginBackupRequest(continuous=True, since=subject.cut, since_generation=subject.generation)
-    try:
-        with BackupStream(context, request) as stream:
-            for chunk in stream:
-                yield from chunk.deleted_keys
-    except CliError as failure:
-        warn(
-            "Warning: keys that were deleted again since the plan was made may have come back, "
-            f"because the cluster could not list them: {failure.message}"
-        )
+def _unchecked_warning(keys: int) -> str:
+    return (
+        f"Warning: {count_text(keys, 'key')} may have come back although a client has deleted them again. "
+        "The cluster cannot show that after a leader's restart, very many writes, or an interruption."
+    )
 
 
 def _check_namespace(context: Context, plan: PlanFile, file: Path) -> None:

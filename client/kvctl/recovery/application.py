@@ -2,24 +2,25 @@
 
 Invariant 44: every write is conditional on the revision that the plan last saw, so it never overwrites a
 later one. The plan records each transaction before it is sent and after it has committed, so a repeated
-command writes no key twice. A missing key has no revision, so the caller lists the deletions since the plan.
+command writes no key twice. A missing key has no revision, so `Deletions` shows whether it has changed.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 
-from kvclient import Client, Delete, Key, KvError, Put, PutResult, Value
-from kvctl.recovery.plan_file import TTL_ENDED, Change, PlanFile, State
+from kvclient import Client, CompareFailed, Delete, DeleteResult, Key, KvError, Put, PutResult, Value
+from kvctl.recovery.deletions import Deletions
+from kvctl.recovery.plan_file import DELETED_AGAIN, TTL_ENDED, UNCHECKED, Change, PlanFile, State
 
 TRANSACTION_KEYS_MAX = 64
 """A transaction has at most 128 comparisons and operations."""
 TRANSACTION_SIZE_BYTES_MAX = 3 * 1024 * 1024
 TTL_S_MIN = 0.1
 CHANGED_SINCE_RESTORE = "it has changed since it was restored"
-DELETED_SINCE_PLAN = "it has been deleted again since the plan was made"
+CHANGED_SINCE_PLAN = "it has changed since the plan was made"
 TO_APPLY = (State.PLANNED, State.REVERSED)
 TO_REVERSE = (State.RESTORED,)
 
@@ -42,35 +43,100 @@ def is_atomic(plan: PlanFile, states: tuple[State, ...]) -> bool:
         return _first_transaction(changes)[1]
 
 
-def apply(
-    plan: PlanFile,
-    client: Client,
-    states: tuple[State, ...],
-    deleted: Iterable[bytes],
-    on_progress: Callable[[int], None],
-) -> int:
-    """Write the keys with these states, and return how many were written. Raises the errors of the SDK.
+class Application:
+    """One run of a plan. Its methods raise `CliError` and the errors of the SDK."""
 
-    `deleted` yields the keys that have been deleted since the plan was made. They are not created.
-    """
-    try:
-        plan.save(_after_interruption(client, plan.in_flight()))
-        for change in filter(None, map(plan.creating, deleted)):
-            plan.save([change._replace(state=State.CONFLICT, reason=DELETED_SINCE_PLAN)])
-        written = 0
-        done = 0
-        last: Change | None = None
+    def __init__(self, plan: PlanFile, client: Client, deletions: Deletions) -> None:
+        self._plan = plan
+        self._client = client
+        self._deletions = deletions
+        self.written = 0
+        """The number of keys that this run has written."""
+        self.unchecked = 0
+        """The number of created keys that another client may have deleted before, without being noticed."""
+
+    def run(self, states: tuple[State, ...], on_progress: Callable[[int], None]) -> None:
+        """Write the keys with these states. `on_progress` receives the number of finished keys."""
+        plan = self._plan
+        try:
+            # The keys in flight are settled later, so that the plan's own deletes among them mark no key.
+            self._deletions.start()
+            self._settle_interruption()
+            done = 0
+            last: Change | None = None
+            while True:
+                self._deletions.record()
+                with closing(plan.following(last, states)) as waiting:
+                    changes, _ = _first_transaction(waiting)
+                if not changes:
+                    return
+                last = changes[-1]
+                self._write(changes)
+                done += len(changes)
+                on_progress(done)
+        finally:
+            plan.commit()
+
+    def _settle_interruption(self) -> None:
+        """Record the outcome of the transaction during which an earlier run has ended."""
+        changes = self._plan.in_flight()
+        outcomes = _after_interruption(self._client, changes)
+        self._plan.save(outcomes)
+        self.unchecked += sum(
+            not change.revision and outcome.state not in (change.state, State.CONFLICT)
+            for change, outcome in zip(changes, outcomes, strict=True)
+        )
+
+    def _write(self, changes: list[Change]) -> None:
+        """Write the keys in one transaction, without those that have changed."""
+        plan = self._plan
+        left_out = {change.key: outcome for change in changes if (outcome := _without_write(change))}
         while True:
-            with closing(plan.following(last, states)) as waiting:
-                changes, _ = _first_transaction(waiting)
+            plan.save(left_out.values())
+            changes = [change for change in changes if change.key not in left_out]
             if not changes:
-                return written
-            last = changes[-1]
-            written += _write(plan, client, changes)
-            done += len(changes)
-            on_progress(done)
-    finally:
-        plan.commit()
+                return
+            plan.save(change._replace(is_in_flight=True) for change in changes)
+            plan.commit()
+            conditions = (Key(change.key).revision == change.revision for change in changes)
+            try:
+                result = self._client.txn().if_(*conditions).then(*map(_operation, changes)).commit()
+            except KvError as error:
+                if error.definite:
+                    plan.save(changes)
+                raise
+            if result.succeeded:
+                return self._confirm(changes, result.results)
+            plan.save(changes)
+            left_out = {
+                change.key: change._replace(state=State.MATCHES, reason="")
+                if _matches(change, live)
+                else _conflict(change)
+                for change, live in _read(self._client, changes)
+                if _revision(live) != change.revision
+            }
+
+    def _confirm(self, changes: list[Change], results: Sequence[PutResult | DeleteResult]) -> None:
+        """Record a committed transaction, and take back its writes of keys that had just been deleted."""
+        writes = list(zip(changes, results, strict=True))
+        events = {
+            change.key: result.revision
+            for change, result in writes
+            if change.revision or isinstance(result, PutResult)  # The delete of a missing key has no event.
+        }
+        overtaken = self._deletions.confirm(events)
+        outcomes = []
+        for change, result in writes:
+            revision = result.revision if isinstance(result, PutResult) else 0
+            if overtaken is not None and change.key in overtaken:
+                with suppress(CompareFailed):
+                    self._client.delete(change.key, if_revision=revision)
+                outcomes.append(_conflict(change._replace(reason=DELETED_AGAIN)))
+            else:
+                outcomes.append(_written(change, revision, is_confirmed=overtaken is not None))
+                self.written += 1
+                self.unchecked += not change.revision and (overtaken is None or change.reason == UNCHECKED)
+        self._plan.save(outcomes)
 
 
 def _target(change: Change) -> tuple[bytes | None, int]:
@@ -92,39 +158,20 @@ def _operation(change: Change) -> Put | Delete:
     return Put(change.key, value, ttl=max(TTL_S_MIN, expires_ms / 1000 - time.time()) if expires_ms else None)
 
 
-def _written(change: Change, revision: int) -> Change:
+def _without_write(change: Change) -> Change | None:
+    """Return the key's final state if it is already known that it must not be written."""
+    if change.reason == DELETED_AGAIN:
+        return _conflict(change)
+    if change.state != State.RESTORED and _has_expired(change):
+        return change._replace(state=State.KEPT, reason=TTL_ENDED)
+    return None
+
+
+def _written(change: Change, revision: int, is_confirmed: bool) -> Change:
+    """Return the key's state after its write. An unconfirmed delete may hide that of another client."""
     state = State.REVERSED if change.state == State.RESTORED else State.RESTORED
-    return change._replace(state=state, revision=revision, is_in_flight=False)
-
-
-def _write(plan: PlanFile, client: Client, changes: list[Change]) -> int:
-    """Write the keys in one transaction, without those that have changed. Return their number."""
-    ended = [change for change in changes if change.state != State.RESTORED and _has_expired(change)]
-    plan.save(change._replace(state=State.KEPT, reason=TTL_ENDED) for change in ended)
-    changes = [change for change in changes if change not in ended]
-    while changes:
-        plan.save(change._replace(is_in_flight=True) for change in changes)
-        plan.commit()
-        conditions = (Key(change.key).revision == change.revision for change in changes)
-        try:
-            result = client.txn().if_(*conditions).then(*map(_operation, changes)).commit()
-        except KvError as error:
-            if error.definite:
-                plan.save(changes)
-            raise
-        if result.succeeded:
-            revisions = (put.revision if isinstance(put, PutResult) else 0 for put in result.results)
-            plan.save(map(_written, changes, revisions, strict=True))
-            break
-        plan.save(changes)
-        changed = {
-            change.key: change._replace(state=State.MATCHES) if _matches(change, live) else _conflict(change)
-            for change, live in _read(client, changes)
-            if _revision(live) != change.revision
-        }
-        plan.save(changed.values())
-        changes = [change for change in changes if change.key not in changed]
-    return len(changes)
+    reason = "" if revision or is_confirmed else UNCHECKED
+    return change._replace(state=state, revision=revision, reason=reason, is_in_flight=False)
 
 
 def _after_interruption(client: Client, changes: Sequence[Change]) -> list[Change]:
@@ -138,7 +185,7 @@ def _after_interruption(client: Client, changes: Sequence[Change]) -> list[Chang
     if is_unchanged or not any(_matches(change, live) for change, live in found):
         return [change._replace(is_in_flight=False) for change in changes]
     return [
-        _written(change, _revision(live)) if _matches(change, live) else _conflict(change)
+        _written(change, _revision(live), is_confirmed=False) if _matches(change, live) else _conflict(change)
         for change, live in found
     ]
 
@@ -161,6 +208,8 @@ def _matches(change: Change, live: Value | None) -> bool:
 
 
 def _conflict(change: Change) -> Change:
-    was_restored = change.state == State.RESTORED
-    reason = CHANGED_SINCE_RESTORE if was_restored else "it has changed since the plan was made"
+    if change.state == State.RESTORED:
+        reason = CHANGED_SINCE_RESTORE
+    else:
+        reason = DELETED_AGAIN if change.reason == DELETED_AGAIN else CHANGED_SINCE_PLAN
     return change._replace(state=State.CONFLICT, reason=reason, is_in_flight=False)

@@ -57,7 +57,8 @@ class Comparison:
         self._add("old", chunks, taken_ms)
 
     def add_cluster(self, chunks: Iterable[BackupChunk], taken_ms: int) -> None:
-        """Add the present state."""
+        """Add the present state, in place of what an earlier attempt has added."""
+        self._database.execute("DELETE FROM live")
         self._add("live", chunks, taken_ms)
 
     def add_earlier_cut(self, chunks: Iterable[BackupChunk] | None) -> None:

@@ -11,7 +11,7 @@ import sqlite3
 from collections import Counter
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing, contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 from typing import NamedTuple
@@ -21,6 +21,8 @@ from kvctl.cli.errors import CliError, ExitCode, usage
 APPLICATION_ID = 0x6B767002
 """Identifies a plan and the version of its format."""
 TTL_ENDED = "its TTL has ended"
+DELETED_AGAIN = "it has been deleted again since the plan last saw it"
+UNCHECKED = "the cluster cannot show whether it has been deleted again"
 
 
 class State(StrEnum):
@@ -50,6 +52,7 @@ class Change(NamedTuple):
     """The revision that the key must have for the next write, or 0 if it must not exist."""
     state: str
     reason: str = ""
+    """Why the key is kept or in conflict. Otherwise `DELETED_AGAIN` or `UNCHECKED`, for its next write."""
     is_in_flight: bool = False
     """True if the write that leaves `state` may have been sent, and its outcome is not known."""
 
@@ -70,7 +73,11 @@ class Subject:
     keyspaces: list[str]
     """The keyspaces with the plan's prefix that existed then."""
     cut: list[int]
-    """The index of each shard at which the plan has read the cluster."""
+    """The index of each shard up to which the plan has recorded the deletions of other clients."""
+
+
+_IS_MISSING = f"revision = 0 AND state IN ('{State.PLANNED}', '{State.RESTORED}', '{State.REVERSED}')"
+"""Selects the keys whose next write requires that they do not exist."""
 
 
 class PlanFile:
@@ -105,11 +112,28 @@ class PlanFile:
         with closing(self._database.execute(query, (*position, *states))) as rows:
             yield from map(Change._make, rows)
 
-    def creating(self, key: bytes) -> Change | None:
-        """Return the key if the plan has yet to create it."""
-        query = "SELECT * FROM changes WHERE key = ? AND state = ? AND revision = 0"
-        row = self._database.execute(query, (key, State.PLANNED)).fetchone()
-        return None if row is None else Change._make(row)
+    def common_prefix(self) -> bytes:
+        """Return the longest prefix that all keys have."""
+        query = "SELECT (SELECT min(key) FROM changes), (SELECT max(key) FROM changes)"
+        first, last = (key or b"" for key in self._database.execute(query).fetchone())
+        size = next((at for at in range(len(first)) if first[at] != last[at]), len(first))
+        return first[:size]
+
+    def mark_deleted(self, keys: Iterable[bytes]) -> None:
+        """Record that other clients have deleted these keys. This concerns only those that were missing."""
+        query = f"UPDATE changes SET reason = ? WHERE key = ? AND {_IS_MISSING}"
+        self._database.executemany(query, ((DELETED_AGAIN, key) for key in keys))
+
+    def mark_all_unchecked(self) -> None:
+        """Record that some deletions are no longer known."""
+        self._database.execute(
+            f"UPDATE changes SET reason = ? WHERE reason = '' AND {_IS_MISSING}", [UNCHECKED]
+        )
+
+    def advance_to(self, cut: Iterable[int]) -> None:
+        """Record that the deletions up to this index of each shard have been marked."""
+        self.subject = replace(self.subject, cut=list(cut))
+        self._database.execute("UPDATE subject SET json = ?", (json.dumps(asdict(self.subject)),))
 
     def in_flight(self) -> list[Change]:
         """Return the keys of the transaction during which the plan was interrupted."""

@@ -6,7 +6,7 @@ import contextlib
 import threading
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import cycle
 from typing import Any
 
@@ -24,6 +24,7 @@ PAUSE_S = 0.5
 CONCURRENT_SHARDS = 2
 HEARTBEAT_INTERVAL_S = 1.0
 RECORD_TIMEOUT_S = 10.0
+SNAPSHOT_ATTEMPTS_MAX = 3
 
 
 def record_backup(context: Context, request: backup_pb2.RecordBackupRequest) -> CliError | None:
@@ -39,6 +40,29 @@ def record_backup(context: Context, request: backup_pb2.RecordBackupRequest) -> 
     except CliError as failure:
         return failure
     return None
+
+
+def read_snapshot(
+    context: Context,
+    request: backup_pb2.BeginBackupRequest,
+    consume: Callable[[Iterable[backup_pb2.BackupChunk]], object],
+) -> backup_pb2.BackupHeader:
+    """Pass the chunks of a snapshot to `consume`, and return the header. Raise `CliError`.
+
+    A snapshot is lost with any node that holds a part of it. `consume` is then called again with a new one.
+    """
+    attempts = 0
+    while True:
+        attempts += 1
+        with BackupStream(context, request) as stream:
+            try:
+                consume(stream)
+            except CliError as failure:
+                if failure.code is not ExitCode.UNAVAILABLE or attempts == SNAPSHOT_ATTEMPTS_MAX:
+                    raise
+            else:
+                header: backup_pb2.BackupHeader = stream.begun.header
+                return header
 
 
 class BackupStream(Channels):
