@@ -144,12 +144,37 @@ def _loss(value: Any, read_back: Any, model: Any, text: str) -> str:
     binary = [{part for part in parts if isinstance(part, bytes)} for parts in (before, after)]
     if binary[0] - binary[1] and binary[1] - binary[0]:
         return f"its bytes would change; {_BYTES_ADVICE}"
+    for key in _dict_keys(before) - (kept := _dict_keys(after)):
+        if not isinstance(key, str) and _dump(dict, {key: None}).keys() <= kept:
+            return f"the dict key {key!r} would become a string; declare its type, as in dict[int, str]"
+    if _drifts(read_back, model, text):
+        return "a validator changes it at each read; convert the data before you create the model"
     if (unread := _unknown_names(model, text)) and _contents(model, read_back) != _contents(model, value):
         return (
             f"it writes {', '.join(sorted(map(str, unread)))}, but does not read that; avoid "
             "serialization_alias and init=False"
         )
     return ""
+
+
+def _dict_keys(parts: list[Any]) -> set[Any]:
+    return {key for part in parts if isinstance(part, dict) for key in part}
+
+
+def _drifts(read_back: Any, model: Any, text: str) -> bool:
+    """Return True if each round trip changes the value further, as a validator that hashes a password does.
+
+    A validator that sets a field to the present time gives different results for one text, and is allowed.
+    """
+    rewritten = json.dumps(_dump(model, read_back))
+    if rewritten == text:
+        return False
+    once = _contents(model, read_back)
+    try:
+        twice = _contents(model, _validate(model, rewritten))
+    except pydantic.ValidationError:
+        return True
+    return twice != once and _contents(model, _validate(model, text)) == once
 
 
 def _classes(value: Any) -> Counter[type]:

@@ -422,7 +422,8 @@ def content(value: StrOrBytes, document: Any) -> StrOrBytes:
     try:
         return _JSON_ENCODER.encode(document)
     except (TypeError, ValueError, RecursionError) as error:
-        raise invalid("json", f"cannot be encoded as JSON: {error}") from None
+        problem = error.message if isinstance(error, InvalidArgument) else error
+        raise invalid("json", f"cannot be encoded as JSON: {problem}") from None
 
 
 def _typed_document(value: object) -> Any:

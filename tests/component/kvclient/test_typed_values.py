@@ -8,13 +8,14 @@ import json
 import pickle
 import subprocess
 import sys
+import uuid
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import pytest
-from pydantic import BaseModel, ConfigDict, Field, SecretStr, computed_field, model_validator
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, SecretStr, computed_field, model_validator
 from pydantic.alias_generators import to_camel
 
 import kvclient
@@ -111,6 +112,34 @@ class Parcel:
     sample: PricedItem | None = None
 
 
+class Tally(BaseModel):
+    counts: dict[Any, int]
+
+
+class Price(BaseModel):
+    cents: Annotated[int, AfterValidator(lambda euros: euros * 100)]
+
+
+class Stamped(BaseModel):
+    email: Annotated[str, AfterValidator(str.lower)]
+    counts: dict[int, int] = {}
+    stamp: Annotated[str, AfterValidator(lambda _: uuid.uuid4().hex)] = ""
+
+
+async def test_validators_may_normalize_a_value_or_stamp_it(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json=Stamped(email="ada@example.com", counts={7: 1}))
+    await kv.update("k", Stamped, lambda user: setattr(user, "email", "Grace@example.com"))
+    stored = (await kv.get("k")).json(Stamped)
+    assert (stored.email, stored.counts) == ("grace@example.com", {7: 1})
+
+
+async def test_update_does_not_count_under_a_key_that_becomes_a_string(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json={"7": 1})
+    with pytest.raises(InvalidArgument, match="key 7 would become a string"):
+        await kv.update("k", dict, lambda counts: counts.update({7: counts.get(7, 0) + 1}))
+    assert await kv.update("k", dict[int, int], lambda counts: counts.update({7: counts[7] + 1})) == {7: 2}
+
+
 @pytest.mark.parametrize(
     ("value", "problem"),
     [
@@ -122,6 +151,8 @@ class Parcel:
         (Cart(PricedItem("tea", price=3)), "PricedItem would become"),
         (Parcel([PricedItem("tea")], sample=PricedItem("jam")), "PricedItem would become"),
         (Parcel([Item("tea"), Gift("jam")]), "Gift would become"),
+        (Tally(counts={7: 1}), "key 7 would become a string"),
+        (Price(cents=3), "a validator changes it at each read"),
     ],
 )
 async def test_value_that_could_not_be_read_back_is_rejected(
