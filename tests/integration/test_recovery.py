@@ -361,7 +361,9 @@ def test_key_that_is_created_and_deleted_while_the_plan_waits_is_a_conflict_or_a
         if is_restarted:
             cluster.stop("n1")
             cluster.start("n1")
-            assert "3 keys may have come back" in command("restore apply").out
+            for _ in range(2):  # The run that has created the keys may end before it can warn.
+                assert "3 keys may have come back" in command("restore apply").out
+            assert command("restore show").out.count("the cluster cannot show") == 3
             assert contents(kv) == orders(3)
         else:
             assert "deleted again since" in " ".join(command("restore apply", 3).out.split())
@@ -444,12 +446,14 @@ def test_restore_continues_if_its_watch_misses_changes(
     plan_orders(kv, command, 200)
     last = max(orders(200), key=lambda key: (shard_of(key.encode(), 2), key))
     next_event = kvclient.Watch.next
-    failures = [kvclient.Compacted("the changes are no longer retained")]
+    broken: list[kvclient.Watch] = []
 
     def lose_changes(watch: kvclient.Watch, wait_timeout: float) -> object:
-        if wait_timeout and failures:
+        if wait_timeout and not broken:
             flicker(kv, last)
-            raise failures.pop()
+            broken.append(watch)
+        if watch in broken:
+            raise kvclient.Compacted("the changes are no longer retained")
         return next_event(watch, wait_timeout)
 
     monkeypatch.setattr(kvclient.Watch, "next", lose_changes)

@@ -355,13 +355,14 @@ def apply_(
             failure.hint = "; ".join(filter(None, (advice, "repeat the command to continue")))
             raise
         counts = plan.counts()
+        unchecked = plan.count_created_unchecked()
+        remarks = [_unchecked_warning(unchecked, file)] if unchecked else []
         # A key that was never restored needs no reversal.
         has_failed = any(
             not reverse or each.reason == CHANGED_SINCE_RESTORE for each in plan.changes(State.CONFLICT)
         )
         parts = list(_listed(context, plan, file, "Conflicts, which were not written", State.CONFLICT))
     written = application.written
-    remarks = [_unchecked_warning(application.unchecked)] if application.unchecked else []
     summary = f"{'reversed' if reverse else 'restored'}  {count_text(written, 'key')}"
     earlier = counts[State.REVERSED if reverse else State.RESTORED] - written
     others = (
@@ -380,10 +381,11 @@ def apply_(
     return Result(data, parts, ExitCode.COMPARE_FAILED if has_failed else ExitCode.OK)
 
 
-def _unchecked_warning(keys: int) -> str:
+def _unchecked_warning(keys: int, file: Path) -> str:
     return (
         f"Warning: {count_text(keys, 'key')} may have come back although a client has deleted them again. "
-        "The cluster cannot show that after a leader's restart, very many writes, or an interruption."
+        "The cluster cannot show that after a leader's restart, very many writes, or an interruption. "
+        f"kvctl restore show {shlex.quote(str(file))} marks these keys."
     )
 
 

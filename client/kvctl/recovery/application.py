@@ -52,8 +52,6 @@ class Application:
         self._deletions = deletions
         self.written = 0
         """The number of keys that this run has written."""
-        self.unchecked = 0
-        """The number of created keys that another client may have deleted before, without being noticed."""
 
     def run(self, states: tuple[State, ...], on_progress: Callable[[int], None]) -> None:
         """Write the keys with these states. `on_progress` receives the number of finished keys."""
@@ -61,7 +59,7 @@ class Application:
         try:
             # The keys in flight are settled later, so that the plan's own deletes among them mark no key.
             self._deletions.start()
-            self._settle_interruption()
+            plan.save(_after_interruption(self._client, plan.in_flight()))
             done = 0
             last: Change | None = None
             while True:
@@ -76,16 +74,6 @@ class Application:
                 on_progress(done)
         finally:
             plan.commit()
-
-    def _settle_interruption(self) -> None:
-        """Record the outcome of the transaction during which an earlier run has ended."""
-        changes = self._plan.in_flight()
-        outcomes = _after_interruption(self._client, changes)
-        self._plan.save(outcomes)
-        self.unchecked += sum(
-            not change.revision and outcome.state not in (change.state, State.CONFLICT)
-            for change, outcome in zip(changes, outcomes, strict=True)
-        )
 
     def _write(self, changes: list[Change]) -> None:
         """Write the keys in one transaction, without those that have changed."""
@@ -135,7 +123,6 @@ class Application:
             else:
                 outcomes.append(_written(change, revision, is_confirmed=overtaken is not None))
                 self.written += 1
-                self.unchecked += not change.revision and (overtaken is None or change.reason == UNCHECKED)
         self._plan.save(outcomes)
 
 
@@ -168,9 +155,13 @@ def _without_write(change: Change) -> Change | None:
 
 
 def _written(change: Change, revision: int, is_confirmed: bool) -> Change:
-    """Return the key's state after its write. An unconfirmed delete may hide that of another client."""
+    """Return the key's state after its write, which `is_confirmed` if the watch has reported it."""
     state = State.REVERSED if change.state == State.RESTORED else State.RESTORED
-    reason = "" if revision or is_confirmed else UNCHECKED
+    if change.revision:  # A delta cannot tell an unconfirmed delete from a later one of another client.
+        is_checked = is_confirmed or revision != 0
+    else:
+        is_checked = is_confirmed and change.reason != UNCHECKED
+    reason = "" if is_checked else UNCHECKED
     return change._replace(state=state, revision=revision, reason=reason, is_in_flight=False)
 
 

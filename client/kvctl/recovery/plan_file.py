@@ -52,7 +52,7 @@ class Change(NamedTuple):
     """The revision that the key must have for the next write, or 0 if it must not exist."""
     state: str
     reason: str = ""
-    """Why the key is kept or in conflict. Otherwise `DELETED_AGAIN` or `UNCHECKED`, for its next write."""
+    """Why the key is kept or in conflict. In the other states, `DELETED_AGAIN` or `UNCHECKED`."""
     is_in_flight: bool = False
     """True if the write that leaves `state` may have been sent, and its outcome is not known."""
 
@@ -129,6 +129,11 @@ class PlanFile:
         self._database.execute(
             f"UPDATE changes SET reason = ? WHERE reason = '' AND {_IS_MISSING}", [UNCHECKED]
         )
+
+    def count_created_unchecked(self) -> int:
+        """Return the number of keys that the plan has created although some deletions were not known."""
+        query = "SELECT count(*) FROM changes WHERE reason = ? AND revision != 0"
+        return int(self._database.execute(query, [UNCHECKED]).fetchone()[0])
 
     def advance_to(self, cut: Iterable[int]) -> None:
         """Record that the deletions up to this index of each shard have been marked."""
