@@ -366,7 +366,11 @@ def test_key_that_is_created_and_deleted_while_the_plan_waits_is_a_conflict_or_a
             assert command("restore show").out.count("the cluster cannot show") == 3
             assert contents(kv) == orders(3)
         else:
-            assert "deleted again since" in " ".join(command("restore apply", 3).out.split())
+            printed = " ".join(command("restore apply", 3).out.split())
+            assert "a client has deleted it since" in printed
+            assert "A new plan would also create 1 key" in printed
+            assert "1 never restored" in command("restore apply --reverse").out
+            command("restore apply", 3)
             assert contents(kv) == {"order/0": "paid", "order/2": "paid"}
 
 
@@ -408,6 +412,29 @@ def test_key_that_is_created_and_deleted_after_a_reversal_stays_deleted(
         del expected[key]
     assert command("restore apply -o json", 3).json["remarks"] == []
     assert contents(kv) == expected
+
+
+@pytest.mark.parametrize("is_split", [False, True])
+def test_deletions_are_known_although_the_leader_has_been_restarted(
+    command: Run, monkeypatch: pytest.MonkeyPatch, is_split: bool
+) -> None:
+    with start_cluster(3, shards=1) as cluster, harness.connect_sync(cluster) as kv:
+        monkeypatch.setenv("KVCTL_ENDPOINTS", ",".join(cluster.endpoints))
+        plan_orders(kv, command, 20)
+        flicker(kv, "order/1")
+        if is_split:
+            kvctl(cluster, "split", "2", "--yes")
+        flicker(kv, "order/2")
+        cluster.stop("n1")
+        cluster.start("n1")
+        cluster.wait_caught_up("n1")
+        command("transfer-leader 0 n1")
+        replay = Deletions._replay
+        replays = []
+        monkeypatch.setattr(Deletions, "_replay", lambda *cuts: replays.append(cuts) or replay(*cuts))
+        assert command("restore apply -o json", 3).json["remarks"] == []
+        assert contents(kv).keys() == orders(20).keys() - {"order/1", "order/2"}
+        assert replays
 
 
 def test_reversal_does_not_create_a_key_that_was_created_and_deleted_after_the_restore(

@@ -32,6 +32,7 @@ from kvctl.cli.output import Part, Result, verbatim
 from kvctl.cli.progress import track_progress
 from kvctl.cli.table import Table
 from kvctl.recovery.plan_file import (
+    DELETED_AGAIN,
     Change,
     PlanFile,
     State,
@@ -249,7 +250,7 @@ def _describe_plan(
     from kvctl.recovery.comparison import CHANGED_SINCE, DELETED_NEAR_END
 
     actions = Counter(change.action for change in plan.changes(State.PLANNED))
-    reasons = Counter(change.reason for change in plan.changes(State.KEPT))
+    reasons = plan.reasons(State.KEPT)
     atomic = is_atomic(plan, TO_APPLY)
     totals = ", ".join(f"{actions[action]:,} to {action}" for action in ("create", "change", "delete"))
     parts: list[Part] = [
@@ -345,7 +346,9 @@ def apply_(
         try:
             with (
                 open_client(context.without_namespace()) as client,
-                track_progress("Restoring", "key", context.as_json, is_logged=True) as progress,
+                track_progress(
+                    "Reversing" if reverse else "Restoring", "key", context.as_json, is_logged=True
+                ) as progress,
             ):
                 deletions = Deletions(plan, client, partial(read_snapshot, context))
                 application = Application(plan, client, deletions)
@@ -358,33 +361,38 @@ def apply_(
         unchecked = plan.count_created_unchecked()
         remarks = [_unchecked_warning(unchecked, file)] if unchecked else []
         # A key that was never restored needs no reversal.
-        has_failed = any(
-            not reverse or each.reason == CHANGED_SINCE_RESTORE for each in plan.changes(State.CONFLICT)
-        )
-        parts = list(_listed(context, plan, file, "Conflicts, which were not written", State.CONFLICT))
+        conflicts = plan.reasons(State.CONFLICT)
+        failed = conflicts[CHANGED_SINCE_RESTORE] if reverse else conflicts.total()
+        title = "Conflicts, which were not written"
+        parts = list(_listed(context, plan, file, title, State.CONFLICT)) if failed else []
     written = application.written
     summary = f"{'reversed' if reverse else 'restored'}  {count_text(written, 'key')}"
     earlier = counts[State.REVERSED if reverse else State.RESTORED] - written
     others = (
         (earlier, "written earlier"),
         (counts[State.MATCHES], "already equal"),
-        (counts[State.CONFLICT], "in conflict"),
+        (failed, "in conflict"),
+        (conflicts.total() - failed, "never restored"),
         (counts[State.KEPT], "kept as planned"),
     )
     parts.append("; ".join([summary, *(f"{count:,} {text}" for count, text in others if count)]))
     parts += remarks
-    if counts[State.CONFLICT] and not reverse:
+    if failed and not reverse:
         parts.append("To compare the keys in conflict again, make a new plan, with another file as --plan.")
+        if deleted := conflicts[DELETED_AGAIN]:
+            parts.append(
+                f"A new plan would also create {count_text(deleted, 'key')} that a client has deleted."
+            )
     if counts[State.RESTORED] and not reverse:
         parts.append(verbatim(f"To undo this, run: kvctl restore apply {shlex.quote(str(file))} --reverse"))
     data = {"written": written, **{state.value: counts[state] for state in State}, "remarks": remarks}
-    return Result(data, parts, ExitCode.COMPARE_FAILED if has_failed else ExitCode.OK)
+    return Result(data, parts, ExitCode.COMPARE_FAILED if failed else ExitCode.OK)
 
 
 def _unchecked_warning(keys: int, file: Path) -> str:
     return (
         f"Warning: {count_text(keys, 'key')} may have come back although a client has deleted them again. "
-        "The cluster cannot show that after a leader's restart, very many writes, or an interruption. "
+        "The cluster cannot show that after a restart of all nodes, very many writes, or an interruption. "
         f"kvctl restore show {shlex.quote(str(file))} marks these keys."
     )
 

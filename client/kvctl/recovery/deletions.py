@@ -8,16 +8,20 @@ watch, so that a later command does not take the plan's own deletes for those of
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader, BeginBackupRequest
-from kvapi.v1.kv_pb2 import SessionToken
+from kvapi.v1.kv_pb2 import SessionPosition, SessionToken
 from kvclient import Change, ChangeKind, Client, Compacted, Watch
+from kvcommon.hashing import shards_of_prefix
 from kvctl.cli.errors import CliError, ExitCode
 from kvctl.recovery.plan_file import PlanFile
 
 WATCH_TIMEOUT_S = 30.0
 """The longest wait for an event. It is long enough for an election, and for a switch to another replica."""
+POLL_INTERVAL_S = 0.1
+"""A watch's token also advances without events, which wakes no reader."""
 ARRIVED_EVENTS_MAX = 10_000
 """The events that are read between two transactions, so that busy keys cannot stop the restore."""
 
@@ -51,9 +55,38 @@ class Deletions:
         except CliError as failure:
             if failure.reason != "COMPACTED":
                 raise
-            plan.mark_all_unchecked()
             header = self._read_snapshot(BeginBackupRequest(prefix=self._prefix), lambda _: None)
+            try:
+                plan.mark_deleted(self._replay(plan.subject.cut, header.cut))
+            except Compacted:
+                plan.mark_all_unchecked()
         plan.advance_to(header.cut)
+
+    def _replay(self, since: Sequence[int], until: Sequence[int]) -> Iterator[bytes]:
+        """Yield the deletions between two cuts, or raise `Compacted`.
+
+        Only leaders serve a delta. A watch reaches less far back, but it also finds a replica that has not
+        been restarted.
+        """
+        positions = (
+            SessionPosition(shard=shard, revision=index, shards=len(since))
+            for shard, index in enumerate(since)
+        )
+        token = SessionToken(positions=positions).SerializeToString()
+        shards = shards_of_prefix(self._prefix, len(until))
+        deadline = time.monotonic() + WATCH_TIMEOUT_S
+        with self._client.watch(
+            prefix=self._prefix, resume_token=token, kinds="delete", keys_only=True, resync=False
+        ) as watch:
+            while True:
+                reached = cut_after(since, watch.resume_token)
+                if all(reached[shard % len(reached)] >= until[shard] for shard in shards):
+                    return
+                if (event := watch.next(POLL_INTERVAL_S)) is not None:
+                    deadline = time.monotonic() + WATCH_TIMEOUT_S
+                    yield event.key
+                elif time.monotonic() > deadline:
+                    raise _stalled()
 
     def _start_again(self) -> None:
         self._watch.close()
@@ -75,8 +108,7 @@ class Deletions:
             while waiting:
                 event = self._watch.next(WATCH_TIMEOUT_S)
                 if event is None:
-                    message = f"no node has reported the restored keys within {WATCH_TIMEOUT_S:g} s"
-                    raise CliError(ExitCode.UNAVAILABLE, "UNAVAILABLE", message, "check kvctl health")
+                    raise _stalled()
                 if event.key in waiting and event.revision >= waiting[event.key]:
                     del waiting[event.key]
                 elif event.kind is ChangeKind.DELETE:
@@ -99,6 +131,11 @@ class Deletions:
         self._plan.mark_deleted(self._deleted)
         self._deleted.clear()
         self._plan.advance_to(cut_after(self._plan.subject.cut, self._watch.resume_token))
+
+
+def _stalled() -> CliError:
+    message = f"no node has reported the changes of the plan's keys for {WATCH_TIMEOUT_S:g} s"
+    return CliError(ExitCode.UNAVAILABLE, "UNAVAILABLE", message, "check kvctl health")
 
 
 def cut_after(cut: Sequence[int], token: bytes) -> list[int]:

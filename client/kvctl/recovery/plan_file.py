@@ -21,7 +21,7 @@ from kvctl.cli.errors import CliError, ExitCode, usage
 APPLICATION_ID = 0x6B767002
 """Identifies a plan and the version of its format."""
 TTL_ENDED = "its TTL has ended"
-DELETED_AGAIN = "it has been deleted again since the plan last saw it"
+DELETED_AGAIN = "a client has deleted it since the plan last saw it"
 UNCHECKED = "the cluster cannot show whether it has been deleted again"
 
 
@@ -143,6 +143,11 @@ class PlanFile:
     def in_flight(self) -> list[Change]:
         """Return the keys of the transaction during which the plan was interrupted."""
         return list(map(Change._make, self._database.execute("SELECT * FROM changes WHERE is_in_flight")))
+
+    def reasons(self, state: State) -> Counter[str]:
+        """Return the number of keys with this state for each reason."""
+        query = "SELECT reason, count(*) FROM changes WHERE state = ? GROUP BY reason"
+        return Counter(dict(self._database.execute(query, [state])))
 
     def counts(self) -> Counter[str]:
         """Return the number of keys in each state."""
