@@ -52,7 +52,7 @@ class Change(NamedTuple):
     """The revision that the key must have for the next write, or 0 if it must not exist."""
     state: str
     reason: str = ""
-    """Why the key is kept or in conflict. In the other states, `DELETED_AGAIN` or `UNCHECKED`."""
+    """The reason for the state KEPT or CONFLICT. Other states may have `DELETED_AGAIN` or `UNCHECKED`."""
     is_in_flight: bool = False
     """True if the write that leaves `state` may have been sent, and its outcome is not known."""
 
