@@ -27,7 +27,7 @@ from kvctl.cli.errors import CliError, ExitCode
 from kvctl.playground.cluster import Playground
 from kvctl.recovery import follower
 from kvctl.recovery.comparison import Comparison
-from kvctl.recovery.deletions import Deletions
+from kvctl.recovery.deletions import POLL_INTERVAL_S, Deletions
 from kvctl.remote.backup_stream import BackupStream
 from tests.integration.test_interrupted_commands import TIMEOUT_S, started
 from tests.support import harness
@@ -347,7 +347,7 @@ def test_plan_is_applied_once_lists_conflicts_and_is_reversed(kv: kvclient.Clien
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
-def test_key_that_is_created_and_deleted_while_the_plan_waits_is_a_conflict_or_a_warning(
+def test_key_that_is_created_and_deleted_while_the_plan_waits_stays_deleted(
     command: Run, monkeypatch: pytest.MonkeyPatch, is_restarted: bool
 ) -> None:
     with start_cluster(1, shards=2) as cluster, harness.connect_sync(cluster) as kv:
@@ -361,10 +361,14 @@ def test_key_that_is_created_and_deleted_while_the_plan_waits_is_a_conflict_or_a
         if is_restarted:
             cluster.stop("n1")
             cluster.start("n1")
-            for _ in range(2):  # The run that has created the keys may end before it can warn.
-                assert "3 keys may have come back" in command("restore apply").out
+            for _ in range(2):  # The second run must not take the first one for a complete check.
+                assert "apply restore.plan --accept-unchecked" in command("restore apply", 3).out
+                assert contents(kv) == {}
             assert command("restore show").out.count("the cluster cannot show") == 3
-            assert contents(kv) == orders(3)
+            flicker(kv, "order/2")
+            assert command("restore apply --accept-unchecked -o json", 3).json["unchecked"] == 0
+            assert contents(kv) == orders(2)
+            assert command("restore show").out.count("created without a check") == 2
         else:
             printed = " ".join(command("restore apply", 3).out.split())
             assert "a client has deleted it since" in printed
@@ -412,6 +416,34 @@ def test_key_that_is_created_and_deleted_after_a_reversal_stays_deleted(
         del expected[key]
     assert command("restore apply -o json", 3).json["remarks"] == []
     assert contents(kv) == expected
+
+
+@pytest.mark.parametrize("count", [10, 200], ids=["atomic", "many transactions"])
+@pytest.mark.parametrize("option", ["", "--reverse"])
+def test_unchecked_keys_wait_for_the_operator_and_an_atomic_plan_waits_with_them(
+    command: Run, monkeypatch: pytest.MonkeyPatch, count: int, option: str
+) -> None:
+    good = orders(count) | {"deleted": "v"}
+    bad = orders(count, "bad") | {"created": "v"}
+    with start_cluster(1, shards=2) as cluster, harness.connect_sync(cluster) as kv:
+        monkeypatch.setenv("KVCTL_ENDPOINTS", cluster.endpoints[0])
+        kv.put_many(good)
+        command("backup file")
+        kv.put_many(bad)
+        kv.delete("deleted")
+        command("restore plan file --prefix= --until now --delete")
+        if option:
+            command("restore apply")
+        before, after = (good, bad) if option else (bad, good)
+        kv.put("other", "v")
+        kv.delete("other")
+        cluster.stop("n1")
+        cluster.start("n1")
+        assert command(f"restore apply {option} -o json", 3).json["unchecked"] == 1
+        assert contents(kv) == (before if count == 10 else {key: after[key] for key in orders(count)})
+        command(f"restore apply {option} --accept-unchecked")
+        assert contents(kv) == after
+        command(f"restore apply {option}")
 
 
 @pytest.mark.parametrize("is_split", [False, True])
@@ -479,12 +511,12 @@ def test_restore_continues_if_its_watch_misses_changes(
         if wait_timeout and not broken:
             flicker(kv, last)
             broken.append(watch)
-        if watch in broken:
+        if watch in broken or wait_timeout == POLL_INTERVAL_S:
             raise kvclient.Compacted("the changes are no longer retained")
         return next_event(watch, wait_timeout)
 
     monkeypatch.setattr(kvclient.Watch, "next", lose_changes)
-    assert "64 keys may have come back" in command("restore apply", 3).out
+    assert command("restore apply -o json", 3).json["unchecked"] == 64
     assert contents(kv).keys() == orders(200).keys() - {last}
 
 
@@ -500,23 +532,53 @@ def test_deletions_are_followed_through_a_split(command: Run, monkeypatch: pytes
         assert contents(kv).keys() == orders(300).keys() - {"order/1"}
 
 
-def test_interrupted_reversal_leaves_no_key_in_conflict(
-    kv: kvclient.Client, command: Run, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    plan_orders(kv, command, 200)
-    command("restore apply")
+def interrupt_after_commit(monkeypatch: pytest.MonkeyPatch, number: int) -> None:
+    """End the command when its transaction with this number has committed, but is not yet confirmed."""
     confirm = Deletions.confirm
     numbers = itertools.count()
 
     def interrupt(deletions: Deletions, revisions: dict[bytes, int]) -> set[bytes] | None:
-        if next(numbers) == 2:
+        if next(numbers) == number:
             raise kvclient.Unavailable("the cluster is gone")
         return confirm(deletions, revisions)
 
     monkeypatch.setattr(Deletions, "confirm", interrupt)
+
+
+def test_interrupted_reversal_leaves_only_a_key_unchecked_that_a_client_has_deleted_too(
+    kv: kvclient.Client, command: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plan_orders(kv, command, 200)
+    command("restore apply")
+    interrupt_after_commit(monkeypatch, 0)
     command("restore apply --reverse", 4)
-    assert "64 keys may have come back" in command("restore apply").out
-    assert contents(kv) == orders(200)
+    cancelled = min(orders(200).keys() - contents(kv).keys())
+    flicker(kv, cancelled)
+    result = command("restore apply -o json", 3).json
+    assert (result["written"], result["conflict"], result["unchecked"]) == (63, 0, 1)
+    assert contents(kv).keys() == orders(200).keys() - {cancelled}
+
+
+def test_restore_fails_until_the_operator_accepts_a_deletion_that_its_interrupted_transaction_has_overtaken(
+    kv: kvclient.Client, command: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plan_orders(kv, command, 10)
+    before_commit(monkeypatch, lambda number: number or flicker(kv, "order/1"))
+    interrupt_after_commit(monkeypatch, 0)
+    command("restore apply", 4)
+
+    def fail(*_: object) -> None:
+        raise kvclient.Unavailable("the cluster is gone")
+
+    with monkeypatch.context() as patch:  # A second interruption must not lose the deletion.
+        patch.setattr(kvclient.Client, "get_many", fail)
+        command("restore apply", 4)
+    for _ in range(2):
+        assert "has created 1 key whose" in " ".join(command("restore apply", 3).out.split())
+    marked = [line for line in command("restore show").out.splitlines() if "cannot show" in line]
+    assert [line.split()[2] for line in marked] == ["order/1"]
+    command("restore apply --accept-unchecked")
+    command("restore apply")
 
 
 def test_plan_reads_the_cluster_again_if_a_node_loses_its_snapshot(

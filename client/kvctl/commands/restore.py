@@ -246,12 +246,12 @@ def _describe_plan(
     context: Context, plan: PlanFile, file: Path, counts: Counter[str], later: str | None, remarks: list[str]
 ) -> Result:
     """Show a plan. `later` is the first known time after --until, or None without that option."""
-    from kvctl.recovery.application import TO_APPLY, is_atomic
+    from kvctl.recovery.application import is_atomic
     from kvctl.recovery.comparison import CHANGED_SINCE, DELETED_NEAR_END
 
     actions = Counter(change.action for change in plan.changes(State.PLANNED))
     reasons = plan.reasons(State.KEPT)
-    atomic = is_atomic(plan, TO_APPLY)
+    atomic = is_atomic(plan)
     totals = ", ".join(f"{actions[action]:,} to {action}" for action in ("create", "change", "delete"))
     parts: list[Part] = [
         f"The backup is the cut of {time_text(plan.subject.taken_ms)}.",
@@ -327,11 +327,17 @@ def apply_(
     context: Context,
     file: PlanArgument = DEFAULT_PLAN,
     reverse: Annotated[bool, typer.Option("--reverse", help="Undo what this plan has written.")] = False,
+    accept_unchecked: Annotated[
+        bool,
+        typer.Option(
+            "--accept-unchecked", help="Create keys even if no node knows whether a client has deleted them."
+        ),
+    ] = False,
 ) -> Result:
     """Write the keys of a plan, except those that have changed since it was made.
 
-    The command lists such conflicts, and then exits with code 3. It records its progress in the plan, so it
-    can be repeated after a failure or an interruption.
+    The command lists such conflicts, and then exits with code 3. It also does so if it cannot check a key.
+    It records its progress in the plan, so it can be repeated after a failure or an interruption.
     """
     from kvctl.recovery.application import CHANGED_SINCE_RESTORE, TO_APPLY, TO_REVERSE, Application
     from kvctl.recovery.deletions import Deletions
@@ -351,15 +357,16 @@ def apply_(
                 ) as progress,
             ):
                 deletions = Deletions(plan, client, partial(read_snapshot, context))
-                application = Application(plan, client, deletions)
+                application = Application(plan, client, deletions, accept_unchecked)
                 application.run(states, lambda done: progress.advance_to(done, total))
         except CliError as failure:
             advice = "" if failure.code is ExitCode.OUTCOME_UNKNOWN else failure.hint
             failure.hint = "; ".join(filter(None, (advice, "repeat the command to continue")))
             raise
         counts = plan.counts()
-        unchecked = plan.count_created_unchecked()
-        remarks = [_unchecked_warning(unchecked, file)] if unchecked else []
+        withheld = application.count_withheld(states)
+        created = plan.count_created_unchecked()
+        remarks = list(_unchecked_remarks(plan, file, withheld, created))
         # A key that was never restored needs no reversal.
         conflicts = plan.reasons(State.CONFLICT)
         failed = conflicts[CHANGED_SINCE_RESTORE] if reverse else conflicts.total()
@@ -372,6 +379,7 @@ def apply_(
         (earlier, "written earlier"),
         (counts[State.MATCHES], "already equal"),
         (failed, "in conflict"),
+        (withheld, "unchecked and not written"),
         (conflicts.total() - failed, "never restored"),
         (counts[State.KEPT], "kept as planned"),
     )
@@ -383,18 +391,38 @@ def apply_(
             parts.append(
                 f"A new plan would also create {count_text(deleted, 'key')} that a client has deleted."
             )
+    again = f"kvctl restore apply {shlex.quote(str(file))}"
+    if unchecked := withheld + created:
+        options = "--reverse --accept-unchecked" if reverse else "--accept-unchecked"
+        parts.append(verbatim(f"To accept the unchecked keys, run: {again} {options}"))
     if counts[State.RESTORED] and not reverse:
-        parts.append(verbatim(f"To undo this, run: kvctl restore apply {shlex.quote(str(file))} --reverse"))
-    data = {"written": written, **{state.value: counts[state] for state in State}, "remarks": remarks}
-    return Result(data, parts, ExitCode.COMPARE_FAILED if failed else ExitCode.OK)
+        parts.append(verbatim(f"To undo this, run: {again} --reverse"))
+    data = {
+        "written": written,
+        **{state.value: counts[state] for state in State},
+        "unchecked": unchecked,
+        "remarks": remarks,
+    }
+    return Result(data, parts, ExitCode.COMPARE_FAILED if failed or unchecked else ExitCode.OK)
 
 
-def _unchecked_warning(keys: int, file: Path) -> str:
-    return (
-        f"Warning: {count_text(keys, 'key')} may have come back although a client has deleted them again. "
-        "The cluster cannot show that after a restart of all nodes, very many writes, or an interruption. "
-        f"kvctl restore show {shlex.quote(str(file))} marks these keys."
-    )
+def _unchecked_remarks(plan: PlanFile, file: Path, withheld: int, created: int) -> Iterator[str]:
+    from kvctl.recovery.application import is_atomic
+
+    if withheld:
+        yield (
+            f"The command has not created {count_text(withheld, 'key')}, which a client may have created and "
+            "deleted since the plan last ran. The nodes forget that after restarts or very many writes."
+            + " The plan is atomic, so it has written no key."
+            * is_atomic(plan)
+        )
+    if created:
+        yield (
+            f"The plan has created {count_text(created, 'key')} whose check for deletions was interrupted. "
+            "Delete those that your application no longer wants."
+        )
+    if withheld or created:
+        yield f"kvctl restore show {shlex.quote(str(file))} marks the unchecked keys."
 
 
 def _check_namespace(context: Context, plan: PlanFile, file: Path) -> None:

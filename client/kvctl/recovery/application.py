@@ -2,14 +2,16 @@
 
 Invariant 44: every write is conditional on the revision that the plan last saw, so it never overwrites a
 later one. The plan records each transaction before it is sent and after it has committed, so a repeated
-command writes no key twice. A missing key has no revision, so `Deletions` shows whether it has changed.
+command writes no key twice. A missing key has no revision, so `Deletions` shows whether it has changed. If
+it cannot show that, the key is unchecked, and only the operator can decide to create it.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
+from itertools import filterfalse
 
 from kvclient import Client, CompareFailed, Delete, DeleteResult, Key, KvError, Put, PutResult, Value
 from kvctl.recovery.deletions import Deletions
@@ -37,19 +39,20 @@ def _first_transaction(changes: Iterable[Change]) -> tuple[list[Change], bool]:
     return taken, True
 
 
-def is_atomic(plan: PlanFile, states: tuple[State, ...]) -> bool:
-    """Return True if one transaction writes all keys with these states."""
-    with closing(plan.following(None, states)) as changes:
+def is_atomic(plan: PlanFile) -> bool:
+    """Return True if one transaction applies or reverses the whole plan."""
+    with closing(plan.following(None, TO_APPLY + TO_REVERSE)) as changes:
         return _first_transaction(changes)[1]
 
 
 class Application:
     """One run of a plan. Its methods raise `CliError` and the errors of the SDK."""
 
-    def __init__(self, plan: PlanFile, client: Client, deletions: Deletions) -> None:
+    def __init__(self, plan: PlanFile, client: Client, deletions: Deletions, accepts_unchecked: bool) -> None:
         self._plan = plan
         self._client = client
         self._deletions = deletions
+        self._accepts_unchecked = accepts_unchecked
         self.written = 0
         """The number of keys that this run has written."""
 
@@ -59,21 +62,34 @@ class Application:
         try:
             # The keys in flight are settled later, so that the plan's own deletes among them mark no key.
             self._deletions.start()
-            plan.save(_after_interruption(self._client, plan.in_flight()))
+            self._settle_interruption(plan.in_flight())
             done = 0
             last: Change | None = None
-            while True:
-                self._deletions.record()
-                with closing(plan.following(last, states)) as waiting:
-                    changes, _ = _first_transaction(waiting)
-                if not changes:
-                    return
+            while changes := self._next_transaction(last, states):
                 last = changes[-1]
                 self._write(changes)
                 done += len(changes)
                 on_progress(done)
+            if self._accepts_unchecked:
+                plan.accept_created_unchecked()
         finally:
             plan.commit()
+
+    def count_withheld(self, states: tuple[State, ...]) -> int:
+        """Return the number of keys with these states that the run does not create, as they are unchecked."""
+        return sum(map(self._is_withheld, self._plan.changes(*states)))
+
+    def _is_withheld(self, change: Change) -> bool:
+        if self._accepts_unchecked or change.reason != UNCHECKED or change.revision:
+            return False
+        return _target(change)[0] is not None and not _has_expired(change)
+
+    def _next_transaction(self, last: Change | None, states: tuple[State, ...]) -> list[Change]:
+        self._deletions.record()
+        if last is None and is_atomic(self._plan) and self.count_withheld(states):
+            return []  # The operator may accept the withheld keys, and was promised a single transaction.
+        with closing(self._plan.following(last, states)) as waiting:
+            return _first_transaction(filterfalse(self._is_withheld, waiting))[0]
 
     def _write(self, changes: list[Change]) -> None:
         """Write the keys in one transaction, without those that have changed."""
@@ -112,18 +128,52 @@ class Application:
             for change, result in writes
             if change.revision or isinstance(result, PutResult)  # The delete of a missing key has no event.
         }
+        revisions = {
+            change: result.revision if isinstance(result, PutResult) else 0 for change, result in writes
+        }
         overtaken = self._deletions.confirm(events)
+        if overtaken is None:
+            self.written += len(changes)
+            return self._plan.save(self._checked_afterwards(revisions))
         outcomes = []
-        for change, result in writes:
-            revision = result.revision if isinstance(result, PutResult) else 0
-            if overtaken is not None and change.key in overtaken:
+        for change, revision in revisions.items():
+            if change.key in overtaken:
                 with suppress(CompareFailed):
                     self._client.delete(change.key, if_revision=revision)
                 outcomes.append(_conflict(change._replace(reason=DELETED_AGAIN)))
             else:
-                outcomes.append(_written(change, revision, is_confirmed=overtaken is not None))
+                outcomes.append(_written(change, revision))
                 self.written += 1
         self._plan.save(outcomes)
+
+    def _settle_interruption(self, changes: Sequence[Change]) -> None:
+        """Find out whether the transaction with these keys has committed, and record their new states.
+
+        It has not if a key still has its old revision, which does not show for a missing key. Otherwise it
+        has if any key has its planned value, and the other keys have then changed since.
+        """
+        found = _read(self._client, changes)
+        is_unchanged = any(live is not None and live.revision == change.revision for change, live in found)
+        revisions = {change: _revision(live) for change, live in found if _matches(change, live)}
+        if is_unchanged or not revisions:
+            self._plan.save(change._replace(is_in_flight=False) for change in changes)
+        else:
+            conflicts = [_conflict(change) for change in changes if change not in revisions]
+            self._plan.save(conflicts + self._checked_afterwards(revisions))
+
+    def _checked_afterwards(self, revisions: Mapping[Change, int]) -> list[Change]:
+        """Return the states after a transaction that no watch has reported. A deleted key has revision 0.
+
+        A key with an unexpected deletion is not deleted again, because another client may have written it.
+        """
+        deletions = self._deletions.count_before_start({change.key for change in revisions})
+        outcomes = []
+        for change, revision in revisions.items():
+            is_overwrite = change.revision != 0 and revision != 0
+            own_deletions = int(change.revision != 0)
+            is_checked = is_overwrite or (deletions is not None and deletions[change.key] == own_deletions)
+            outcomes.append(_written(change if is_checked else change._replace(reason=UNCHECKED), revision))
+        return outcomes
 
 
 def _target(change: Change) -> tuple[bytes | None, int]:
@@ -154,31 +204,11 @@ def _without_write(change: Change) -> Change | None:
     return None
 
 
-def _written(change: Change, revision: int, is_confirmed: bool) -> Change:
-    """Return the key's state after its write, which `is_confirmed` if the watch has reported it."""
+def _written(change: Change, revision: int) -> Change:
+    """Return the key's state after its write. An unchecked key stays so until the operator accepts it."""
     state = State.REVERSED if change.state == State.RESTORED else State.RESTORED
-    if change.revision:  # A delta cannot tell an unconfirmed delete from a later one of another client.
-        is_checked = is_confirmed or revision != 0
-    else:
-        is_checked = is_confirmed and change.reason != UNCHECKED
-    reason = "" if is_checked else UNCHECKED
+    reason = UNCHECKED if change.reason == UNCHECKED else ""
     return change._replace(state=state, revision=revision, reason=reason, is_in_flight=False)
-
-
-def _after_interruption(client: Client, changes: Sequence[Change]) -> list[Change]:
-    """Find out whether the transaction with these keys has committed, and return their new states.
-
-    It has not if a key still has its old revision, which does not show for a missing key. Otherwise it has if
-    any key has its planned value, and the other keys have then changed since.
-    """
-    found = _read(client, changes)
-    is_unchanged = any(live is not None and live.revision == change.revision for change, live in found)
-    if is_unchanged or not any(_matches(change, live) for change, live in found):
-        return [change._replace(is_in_flight=False) for change in changes]
-    return [
-        _written(change, _revision(live), is_confirmed=False) if _matches(change, live) else _conflict(change)
-        for change, live in found
-    ]
 
 
 def _read(client: Client, changes: Sequence[Change]) -> list[tuple[Change, Value | None]]:

@@ -9,7 +9,8 @@ watch, so that a later command does not take the plan's own deletes for those of
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader, BeginBackupRequest
 from kvapi.v1.kv_pb2 import SessionPosition, SessionToken
@@ -38,6 +39,8 @@ class Deletions:
         self._read_snapshot = read_snapshot
         self._prefix = plan.common_prefix()
         self._watch: Watch[Change]
+        self._start_cut: Sequence[int]
+        """The cut up to which `start` has recorded the deletions."""
         self._deleted: set[bytes] = set()
         """The deletions that the watch has reported since the last call of `record`."""
 
@@ -60,7 +63,20 @@ class Deletions:
                 plan.mark_deleted(self._replay(plan.subject.cut, header.cut))
             except Compacted:
                 plan.mark_all_unchecked()
-        plan.advance_to(header.cut)
+        self._start_cut = header.cut
+
+    def count_before_start(self, keys: Container[bytes]) -> Counter[bytes] | None:
+        """Count each key's deletions from the plan's cut until `start`. Return None if no node has them.
+
+        A delta shows only the last change of a key, so the plan's own write hides the deletions around it.
+        Call this before `record`, which advances the plan's cut.
+        """
+        try:
+            return Counter(
+                key for key in self._replay(self._plan.subject.cut, self._start_cut) if key in keys
+            )
+        except Compacted:
+            return None
 
     def _replay(self, since: Sequence[int], until: Sequence[int]) -> Iterator[bytes]:
         """Yield the deletions between two cuts, or raise `Compacted`.
@@ -130,7 +146,7 @@ class Deletions:
             self._start_again()
         self._plan.mark_deleted(self._deleted)
         self._deleted.clear()
-        self._plan.advance_to(cut_after(self._plan.subject.cut, self._watch.resume_token))
+        self._plan.advance_to(cut_after(self._start_cut, self._watch.resume_token))
 
 
 def _stalled() -> CliError:

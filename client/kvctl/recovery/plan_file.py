@@ -23,6 +23,7 @@ APPLICATION_ID = 0x6B767002
 TTL_ENDED = "its TTL has ended"
 DELETED_AGAIN = "a client has deleted it since the plan last saw it"
 UNCHECKED = "the cluster cannot show whether it has been deleted again"
+ACCEPTED = "it was created without a check for deletions"
 
 
 class State(StrEnum):
@@ -52,7 +53,7 @@ class Change(NamedTuple):
     """The revision that the key must have for the next write, or 0 if it must not exist."""
     state: str
     reason: str = ""
-    """The reason for the state KEPT or CONFLICT. Other states may have `DELETED_AGAIN` or `UNCHECKED`."""
+    """The reason for the state KEPT or CONFLICT. In other states, it tells what is known about deletions."""
     is_in_flight: bool = False
     """True if the write that leaves `state` may have been sent, and its outcome is not known."""
 
@@ -131,9 +132,14 @@ class PlanFile:
         )
 
     def count_created_unchecked(self) -> int:
-        """Return the number of keys that the plan has created although some deletions were not known."""
+        """Return the number of keys that the plan has created, but whose check is not complete."""
         query = "SELECT count(*) FROM changes WHERE reason = ? AND revision != 0"
         return int(self._database.execute(query, [UNCHECKED]).fetchone()[0])
+
+    def accept_created_unchecked(self) -> None:
+        """Record that the operator has accepted the keys of `count_created_unchecked`."""
+        query = "UPDATE changes SET reason = ? WHERE reason = ? AND revision != 0"
+        self._database.execute(query, [ACCEPTED, UNCHECKED])
 
     def advance_to(self, cut: Iterable[int]) -> None:
         """Record that the deletions up to this index of each shard have been marked."""
