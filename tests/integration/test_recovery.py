@@ -368,7 +368,7 @@ def test_key_that_is_created_and_deleted_while_the_plan_waits_stays_deleted(
             flicker(kv, "order/2")
             assert command("restore apply --accept-unchecked -o json", 3).json["unchecked"] == 0
             assert contents(kv) == orders(2)
-            assert command("restore show").out.count("created without a check") == 2
+            assert command("restore show").out.count("accepted without a check") == 2
         else:
             printed = " ".join(command("restore apply", 3).out.split())
             assert "a client has deleted it since" in printed
@@ -440,6 +440,7 @@ def test_unchecked_keys_wait_for_the_operator_and_an_atomic_plan_waits_with_them
         cluster.stop("n1")
         cluster.start("n1")
         assert command(f"restore apply {option} -o json", 3).json["unchecked"] == 1
+        assert command("restore show --unchecked -o json").json["key"] == ("created" if option else "deleted")
         assert contents(kv) == (before if count == 10 else {key: after[key] for key in orders(count)})
         command(f"restore apply {option} --accept-unchecked")
         assert contents(kv) == after
@@ -545,7 +546,7 @@ def interrupt_after_commit(monkeypatch: pytest.MonkeyPatch, number: int) -> None
     monkeypatch.setattr(Deletions, "confirm", interrupt)
 
 
-def test_interrupted_reversal_leaves_only_a_key_unchecked_that_a_client_has_deleted_too(
+def test_interrupted_reversal_leaves_only_a_key_in_conflict_that_a_client_has_deleted_too(
     kv: kvclient.Client, command: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plan_orders(kv, command, 200)
@@ -555,30 +556,113 @@ def test_interrupted_reversal_leaves_only_a_key_unchecked_that_a_client_has_dele
     cancelled = min(orders(200).keys() - contents(kv).keys())
     flicker(kv, cancelled)
     result = command("restore apply -o json", 3).json
-    assert (result["written"], result["conflict"], result["unchecked"]) == (63, 0, 1)
+    assert (result["written"], result["conflict"], result["unchecked"]) == (63, 1, 0)
     assert contents(kv).keys() == orders(200).keys() - {cancelled}
 
 
-def test_restore_fails_until_the_operator_accepts_a_deletion_that_its_interrupted_transaction_has_overtaken(
-    kv: kvclient.Client, command: Run, monkeypatch: pytest.MonkeyPatch
+def fail(*_: object, **__: object) -> None:
+    raise kvclient.OutcomeUnknown("the cluster is gone")
+
+
+@pytest.mark.parametrize("count", [10, 200], ids=["across shards", "many transactions"])
+def test_repeated_restore_takes_back_a_write_that_has_overtaken_a_deletion(
+    kv: kvclient.Client, command: Run, monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:
-    plan_orders(kv, command, 10)
-    before_commit(monkeypatch, lambda number: number or flicker(kv, "order/1"))
+    plan_orders(kv, command, count)
+    first = min(orders(count), key=lambda key: (shard_of(key.encode(), 2), key))
+    before_commit(monkeypatch, lambda number: number or flicker(kv, first))
     interrupt_after_commit(monkeypatch, 0)
     command("restore apply", 4)
-
-    def fail(*_: object) -> None:
-        raise kvclient.Unavailable("the cluster is gone")
-
     with monkeypatch.context() as patch:  # A second interruption must not lose the deletion.
-        patch.setattr(kvclient.Client, "get_many", fail)
+        patch.setattr(kvclient.Client, "delete", fail)
+        command("restore apply", 5)
+    assert command("restore apply -o json", 3).json["unchecked"] == 0
+    assert contents(kv).keys() == orders(count).keys() - {first}
+    command("restore apply --reverse")
+    assert contents(kv) == {}
+
+
+def test_transaction_that_is_forwarded_to_the_leader_is_recognized_after_an_interruption(
+    command: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with start_cluster(3, shards=1) as cluster, harness.connect_sync(cluster) as kv:
+        monkeypatch.setenv("KVCTL_ENDPOINTS", ",".join(cluster.endpoints))
+        plan_orders(kv, command, 10)
+        leader = harness.leader_name(cluster, b"order/1")
+        other = "n1" if leader != "n1" else "n2"
+        before_commit(monkeypatch, lambda number: number or kvctl(cluster, "transfer-leader", "0", other))
+        interrupt_after_commit(monkeypatch, 0)
         command("restore apply", 4)
-    for _ in range(2):
-        assert "has created 1 key whose" in " ".join(command("restore apply", 3).out.split())
-    marked = [line for line in command("restore show").out.splitlines() if "cannot show" in line]
-    assert [line.split()[2] for line in marked] == ["order/1"]
-    command("restore apply --accept-unchecked")
+        command("restore apply --reverse")
+        assert contents(kv) == {}
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_clients_write_of_the_planned_value_is_not_taken_for_an_interrupted_transaction(
+    command: Run, monkeypatch: pytest.MonkeyPatch, is_restarted: bool
+) -> None:
+    with start_cluster(1, shards=2) as cluster, harness.connect_sync(cluster) as kv:
+        monkeypatch.setenv("KVCTL_ENDPOINTS", cluster.endpoints[0])
+        plan_orders(kv, command, 10)
+        with monkeypatch.context() as patch:
+            patch.setattr(kvclient.Txn, "commit", fail)
+            command("restore apply", 5)
+        kv.put("order/1", "paid")
+        if is_restarted:
+            cluster.stop("n1")
+            cluster.start("n1")
+        command("restore apply", 3 * is_restarted)
+        assert contents(kv) == ({"order/1": "paid"} if is_restarted else orders(10))
+        command("restore apply --reverse", 3 * is_restarted)
+        assert contents(kv) == {"order/1": "paid"}
+
+
+def test_clients_deletes_are_not_taken_for_an_interrupted_reversal(
+    kv: kvclient.Client, command: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plan_orders(kv, command, 3)
     command("restore apply")
+    with monkeypatch.context() as patch:
+        patch.setattr(kvclient.Txn, "commit", fail)
+        command("restore apply --reverse", 5)
+    kv.delete_prefix("order/")
+    command("restore apply")
+    assert contents(kv) == {}
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_own_deletes_are_no_conflicts_after_a_failure_between_two_transactions(
+    kv: kvclient.Client, command: Run, monkeypatch: pytest.MonkeyPatch, is_compacted: bool
+) -> None:
+    plan_orders(kv, command, 100)
+    command("restore apply")
+    next_event = kvclient.Watch.next
+    polls = itertools.count()
+
+    def fail_second_poll(watch: kvclient.Watch, wait_timeout: float) -> object:
+        if not wait_timeout and next(polls) == 1:
+            raise (kvclient.Compacted if is_compacted else kvclient.Unavailable)("the watch has failed")
+        return next_event(watch, wait_timeout)
+
+    monkeypatch.setattr(kvclient.Watch, "next", fail_second_poll)
+    command("restore apply --reverse", 0 if is_compacted else 4)
+    command("restore apply --reverse")
+    command("restore apply")
+    assert contents(kv) == orders(100)
+
+
+def test_transactions_of_a_large_plan_fit_into_the_event_buffer(
+    command: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    values = {f"blob/{number}": os.urandom(64_000) for number in range(600)}
+    with start_cluster(1, shards=8) as cluster, harness.connect_sync(cluster) as kv:
+        monkeypatch.setenv("KVCTL_ENDPOINTS", cluster.endpoints[0])
+        kv.put_many(values)
+        command("backup file")
+        kv.delete_prefix("blob/")
+        command("restore plan file --prefix blob/")
+        for option in ("", "--reverse", ""):
+            assert command(f"restore apply {option} -o json").json["written"] == len(values)
 
 
 def test_plan_reads_the_cluster_again_if_a_node_loses_its_snapshot(
@@ -620,8 +704,8 @@ def test_interrupted_plan_continues_and_can_be_reversed_completely(
     consumed = list(contents(kv))[:2]
     kv.delete_many(consumed)
     assert len(consumed) == 2 * has_committed
-    code = 3 * has_committed
-    assert command("restore apply -o json", code).json["restored"] == len(contents(kv)) == 100 - len(consumed)
+    assert command("restore apply -o json").json["restored"] == 100
+    assert contents(kv).keys() == orders(100).keys() - {*consumed}
     command("restore apply --reverse")
     assert contents(kv) == {}
 

@@ -33,6 +33,7 @@ from kvctl.cli.progress import track_progress
 from kvctl.cli.table import Table
 from kvctl.recovery.plan_file import (
     DELETED_AGAIN,
+    UNCHECKED,
     Change,
     PlanFile,
     State,
@@ -264,7 +265,8 @@ def _describe_plan(
         parts.append("To undo changed values too, pass the end of the accident as --until.")
     if doubtful := reasons[DELETED_NEAR_END]:
         parts.append(
-            f"To restore {count_text(doubtful, 'key')} with no known time of deletion, pass --until {later}."
+            f"To restore {count_text(doubtful, 'key')} with no known time of deletion, pass --until {later}. "
+            "That also undoes every other change up to then."
         )
     parts += remarks
     if not actions:
@@ -330,7 +332,7 @@ def apply_(
     accept_unchecked: Annotated[
         bool,
         typer.Option(
-            "--accept-unchecked", help="Create keys even if no node knows whether a client has deleted them."
+            "--accept-unchecked", help="Write keys even if no node knows what clients have done to them."
         ),
     ] = False,
 ) -> Result:
@@ -365,8 +367,8 @@ def apply_(
             raise
         counts = plan.counts()
         withheld = application.count_withheld(states)
-        created = plan.count_created_unchecked()
-        remarks = list(_unchecked_remarks(plan, file, withheld, created))
+        in_doubt = plan.count_written_unchecked(states)
+        remarks = list(_unchecked_remarks(plan, withheld, in_doubt))
         # A key that was never restored needs no reversal.
         conflicts = plan.reasons(State.CONFLICT)
         failed = conflicts[CHANGED_SINCE_RESTORE] if reverse else conflicts.total()
@@ -384,17 +386,18 @@ def apply_(
         (counts[State.KEPT], "kept as planned"),
     )
     parts.append("; ".join([summary, *(f"{count:,} {text}" for count, text in others if count)]))
-    parts += remarks
     if failed and not reverse:
         parts.append("To compare the keys in conflict again, make a new plan, with another file as --plan.")
         if deleted := conflicts[DELETED_AGAIN]:
             parts.append(
                 f"A new plan would also create {count_text(deleted, 'key')} that a client has deleted."
             )
+    parts += remarks
     again = f"kvctl restore apply {shlex.quote(str(file))}"
-    if unchecked := withheld + created:
+    if unchecked := withheld + in_doubt:
         options = "--reverse --accept-unchecked" if reverse else "--accept-unchecked"
-        parts.append(verbatim(f"To accept the unchecked keys, run: {again} {options}"))
+        parts.append(verbatim(f"To list them, run: kvctl restore show {shlex.quote(str(file))} --unchecked"))
+        parts.append(verbatim(f"To accept them, run: {again} {options}"))
     if counts[State.RESTORED] and not reverse:
         parts.append(verbatim(f"To undo this, run: {again} --reverse"))
     data = {
@@ -406,23 +409,24 @@ def apply_(
     return Result(data, parts, ExitCode.COMPARE_FAILED if failed or unchecked else ExitCode.OK)
 
 
-def _unchecked_remarks(plan: PlanFile, file: Path, withheld: int, created: int) -> Iterator[str]:
+def _unchecked_remarks(plan: PlanFile, withheld: int, in_doubt: int) -> Iterator[str]:
     from kvctl.recovery.application import is_atomic
 
     if withheld:
         yield (
-            f"The command has not created {count_text(withheld, 'key')}, which a client may have created and "
-            "deleted since the plan last ran. The nodes forget that after restarts or very many writes."
-            + " The plan is atomic, so it has written no key."
-            * is_atomic(plan)
+            f"The command has not written {count_text(withheld, 'key')}, which a client may have written or "
+            "deleted meanwhile." + " The plan is atomic, so it has written no key." * is_atomic(plan)
         )
-    if created:
+    if in_doubt:
         yield (
-            f"The plan has created {count_text(created, 'key')} whose check for deletions was interrupted. "
-            "Delete those that your application no longer wants."
+            f"The command could not follow a transaction, and found {count_text(in_doubt, 'key')} of it with "
+            "the planned value. A client may have written that value, or have deleted the key just before."
         )
-    if withheld or created:
-        yield f"kvctl restore show {shlex.quote(str(file))} marks the unchecked keys."
+    if withheld or in_doubt:
+        yield (
+            "The nodes forget such changes after restarts or very many writes. If you accept these unchecked "
+            "keys, those that a client has deleted on purpose come back too."
+        )
 
 
 def _check_namespace(context: Context, plan: PlanFile, file: Path) -> None:
@@ -456,12 +460,17 @@ def show(
     context: Context,
     file: PlanArgument = DEFAULT_PLAN,
     state: Annotated[State | None, typer.Option("--state", help="Only the keys with this state.")] = None,
+    unchecked: Annotated[
+        bool, typer.Option("--unchecked", help="Only the keys that apply cannot check.")
+    ] = False,
 ) -> Results:
     """List every key of a plan with its state and both values, one per line. This needs no cluster."""
     encoding = context.encoding
     with open_plan(file) as plan:
         _check_namespace(context, plan, file)
         for stored in plan.changes(*([state] if state else State)):
+            if unchecked and stored.reason != UNCHECKED:
+                continue
             change = stored._replace(key=stored.key.removeprefix(context.namespace))
             values = (change.before, change.after)
             shown = ("(missing)" if value is None else encoding.shorten(value) for value in values)

@@ -9,8 +9,7 @@ watch, so that a later command does not take the plan's own deletes for those of
 from __future__ import annotations
 
 import time
-from collections import Counter
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader, BeginBackupRequest
 from kvapi.v1.kv_pb2 import SessionPosition, SessionToken
@@ -60,26 +59,29 @@ class Deletions:
                 raise
             header = self._read_snapshot(BeginBackupRequest(prefix=self._prefix), lambda _: None)
             try:
-                plan.mark_deleted(self._replay(plan.subject.cut, header.cut))
+                events = self._replay(plan.subject.cut, header.cut)
+                plan.mark_deleted(event.key for event in events if event.kind is ChangeKind.DELETE)
             except Compacted:
                 plan.mark_all_unchecked()
         self._start_cut = header.cut
 
-    def count_before_start(self, keys: Container[bytes]) -> Counter[bytes] | None:
-        """Count each key's deletions from the plan's cut until `start`. Return None if no node has them.
+    def histories(self, keys: Iterable[bytes]) -> dict[bytes, list[Change]] | None:
+        """Return each key's events from the plan's cut until `start`, or None if no node has them any longer.
 
-        A delta shows only the last change of a key, so the plan's own write hides the deletions around it.
-        Call this before `record`, which advances the plan's cut.
+        A delta shows only the last change of a key, and not who has made it. Call this before `record`, which
+        advances the plan's cut.
         """
+        histories: dict[bytes, list[Change]] = {key: [] for key in keys}
         try:
-            return Counter(
-                key for key in self._replay(self._plan.subject.cut, self._start_cut) if key in keys
-            )
+            for event in self._replay(self._plan.subject.cut, self._start_cut):
+                if event.key in histories:
+                    histories[event.key].append(event)
         except Compacted:
             return None
+        return histories
 
-    def _replay(self, since: Sequence[int], until: Sequence[int]) -> Iterator[bytes]:
-        """Yield the deletions between two cuts, or raise `Compacted`.
+    def _replay(self, since: Sequence[int], until: Sequence[int]) -> Iterator[Change]:
+        """Yield the events between two cuts, or raise `Compacted`.
 
         Only leaders serve a delta. A watch reaches less far back, but it also finds a replica that has not
         been restarted.
@@ -92,7 +94,7 @@ class Deletions:
         shards = shards_of_prefix(self._prefix, len(until))
         deadline = time.monotonic() + WATCH_TIMEOUT_S
         with self._client.watch(
-            prefix=self._prefix, resume_token=token, kinds="delete", keys_only=True, resync=False
+            prefix=self._prefix, resume_token=token, keys_only=True, resync=False
         ) as watch:
             while True:
                 reached = cut_after(since, watch.resume_token)
@@ -100,7 +102,7 @@ class Deletions:
                     return
                 if (event := watch.next(POLL_INTERVAL_S)) is not None:
                     deadline = time.monotonic() + WATCH_TIMEOUT_S
-                    yield event.key
+                    yield event
                 elif time.monotonic() > deadline:
                     raise _stalled()
 
@@ -143,7 +145,11 @@ class Deletions:
                 if event.kind is ChangeKind.DELETE:
                     self._deleted.add(event.key)
         except Compacted:
+            self._advance()  # The next delta must not report the plan's own deletes.
             self._start_again()
+        self._advance()
+
+    def _advance(self) -> None:
         self._plan.mark_deleted(self._deleted)
         self._deleted.clear()
         self._plan.advance_to(cut_after(self._start_cut, self._watch.resume_token))

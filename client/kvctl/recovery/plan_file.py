@@ -18,12 +18,12 @@ from typing import NamedTuple
 
 from kvctl.cli.errors import CliError, ExitCode, usage
 
-APPLICATION_ID = 0x6B767002
+APPLICATION_ID = 0x6B767003
 """Identifies a plan and the version of its format."""
 TTL_ENDED = "its TTL has ended"
 DELETED_AGAIN = "a client has deleted it since the plan last saw it"
-UNCHECKED = "the cluster cannot show whether it has been deleted again"
-ACCEPTED = "it was created without a check for deletions"
+UNCHECKED = "the cluster cannot show whether a client has written or deleted it"
+ACCEPTED = "it was accepted without a check"
 
 
 class State(StrEnum):
@@ -54,8 +54,8 @@ class Change(NamedTuple):
     state: str
     reason: str = ""
     """The reason for the state KEPT or CONFLICT. In other states, it tells what is known about deletions."""
-    is_in_flight: bool = False
-    """True if the write that leaves `state` may have been sent, and its outcome is not known."""
+    trace_id: str = ""
+    """The trace of the write that leaves `state`, if that may have been sent and its outcome is not known."""
 
     @property
     def action(self) -> str:
@@ -82,7 +82,7 @@ _IS_MISSING = f"revision = 0 AND state IN ('{State.PLANNED}', '{State.RESTORED}'
 
 
 class PlanFile:
-    """An open plan. Changes become durable with `commit`."""
+    """An open plan. Changes become durable with `commit`, and are discarded without it."""
 
     def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database
@@ -131,13 +131,13 @@ class PlanFile:
             f"UPDATE changes SET reason = ? WHERE reason = '' AND {_IS_MISSING}", [UNCHECKED]
         )
 
-    def count_created_unchecked(self) -> int:
-        """Return the number of keys that the plan has created, but whose check is not complete."""
-        query = "SELECT count(*) FROM changes WHERE reason = ? AND revision != 0"
-        return int(self._database.execute(query, [UNCHECKED]).fetchone()[0])
+    def count_written_unchecked(self, waiting: tuple[State, ...]) -> int:
+        """Return the number of unchecked keys that exist with a planned value, and are not `waiting`."""
+        query = "SELECT state FROM changes WHERE reason = ? AND revision != 0"
+        return sum(state not in waiting for (state,) in self._database.execute(query, [UNCHECKED]))
 
-    def accept_created_unchecked(self) -> None:
-        """Record that the operator has accepted the keys of `count_created_unchecked`."""
+    def accept_written_unchecked(self) -> None:
+        """Record that the operator has accepted the keys of `count_written_unchecked`."""
         query = "UPDATE changes SET reason = ? WHERE reason = ? AND revision != 0"
         self._database.execute(query, [ACCEPTED, UNCHECKED])
 
@@ -148,7 +148,7 @@ class PlanFile:
 
     def in_flight(self) -> list[Change]:
         """Return the keys of the transaction during which the plan was interrupted."""
-        return list(map(Change._make, self._database.execute("SELECT * FROM changes WHERE is_in_flight")))
+        return list(map(Change._make, self._database.execute("SELECT * FROM changes WHERE trace_id != ''")))
 
     def reasons(self, state: State) -> Counter[str]:
         """Return the number of keys with this state for each reason."""
