@@ -769,6 +769,19 @@ def test_until_between_cuts_does_not_restore_a_key_that_was_deleted_after_it(
     assert command("restore plan file --prefix= --until now -o json --plan next").json["create"] == 1
 
 
+def test_until_now_includes_the_last_write_although_the_clusters_clock_is_ahead(
+    kv: kvclient.Client, command: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kv.put("config", "good")
+    wall_clock = time.time
+    wall_clock_ns = time.time_ns
+    monkeypatch.setattr(time, "time", lambda: wall_clock() - 60)
+    monkeypatch.setattr(time, "time_ns", lambda: wall_clock_ns() - 60 * 10**9)
+    command("backup file")
+    kv.put("config", "bad")
+    assert command("restore plan file --prefix= --until now -o json").json["change"] == 1
+
+
 def test_mistyped_command_or_keyspace_is_refused(kv: kvclient.Client, command: Run) -> None:
     for word in ("status", "verfy"):
         assert f"write ./{word}" in command(f"backup {word}", 2).err

@@ -26,7 +26,7 @@ from kvctl.cli.backup_options import (
     optional_time_ms,
 )
 from kvctl.cli.errors import CliError, ExitCode, usage
-from kvctl.cli.format import count_text
+from kvctl.cli.format import HLC_COUNTER_BITS, count_text
 from kvctl.cli.options import CLUSTER, Context, OperationTimeout, Results, command, command_group
 from kvctl.cli.output import Part, Result, verbatim
 from kvctl.cli.progress import track_progress
@@ -114,6 +114,9 @@ def plan_(
         later_ms = 0
         if until_ms is not None and until_ms < began_ms:
             later_ms = cuts.add_those_around(until_ms, comparison)
+        elif until_ms is not None:
+            # Writes have the cluster's time, which can be ahead of this host's, as after a crash.
+            until_ms = max(until_ms, topology.hlc >> HLC_COUNTER_BITS)
         deletes = cuts.deletes_of_own_delta(selected)
         live = read_snapshot(
             context,
