@@ -371,5 +371,5 @@ class Server:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(grace + CLOSE_MAX):
                 await asyncio.gather(
-                    self.listener.server.stop(grace), *(port.stop(grace) for port in self.etcd_ports)
+                    self.listener.stop(grace), *(port.stop(grace) for port in self.etcd_ports)
                 )

@@ -88,11 +88,18 @@ class OpenCallLimiter(grpc.aio.ServerInterceptor):
         self._peer_calls = SharedLimit("calls of peers are open or have unread responses")
         self._rejections: dict[asyncio.Task[Any], str] = {}
         """The connection of each rejected call whose status has not been sent, oldest first."""
+        self._refusal: KvnodeError | None = None
+
+    def refuse_calls(self, error: KvnodeError) -> None:
+        """Reject every further call with this error."""
+        self._refusal = error
 
     async def intercept_service(
         self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: Any
     ) -> Any:
         """Return the method's handler. At the limit, return one that first identifies the caller."""
+        if self._refusal is not None:
+            return grpc.stream_stream_rpc_method_handler(partial(self._refuse, self._refusal))
         handler = await continuation(handler_call_details)
         if self._calls.total < self._memory.grpcio_calls_max:
             _count_call(self._calls, "", self._memory.grpcio_calls_max)
@@ -157,7 +164,10 @@ class OpenCallLimiter(grpc.aio.ServerInterceptor):
             return self._peer_calls, owner, calls_max
         return self._identified_calls, owner, calls_max // 2
 
-    def _reject(self, context: Any, error: Overloaded) -> None:
+    async def _refuse(self, error: KvnodeError, requests: AsyncIterator[Any], context: Any) -> None:
+        self._reject(context, error)
+
+    def _reject(self, context: Any, error: KvnodeError) -> None:
         # grpcio would keep the traceback of an abort, and with it the call, until a garbage collection.
         context.set_code(CODES[error.code])
         context.set_details(error.message)

@@ -5,6 +5,7 @@ The transport for outgoing calls to peers is chosen in `kvcommon.transport`.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
@@ -19,6 +20,7 @@ from kvnode.api.grpcio_limits import OpenCallLimiter, memory_options
 from kvnode.api.methods import CLIENT_PATHS
 from kvnode.api.validation.malformed import DecodingServer
 from kvnode.api.wire_limits import WireLimits
+from kvnode.errors import Unavailable
 from kvnode.grpc_status import finish
 from kvnode.memory_budget import MemoryBudget
 from kvnode.security.authenticator import Authenticator
@@ -27,6 +29,8 @@ from kvnode.types import Seconds
 
 EVICTION_GRACE: Seconds = 2.0
 """The grace period for calls in flight on a connection whose CA is no longer trusted."""
+GRPCIO_REFUSAL: Seconds = 0.25
+"""The time for which a grpcio server refuses calls before it stops, so that its clients leave."""
 SERVER_OPTIONS: Sequence[tuple[str, Any]] = (
     # Peers send larger messages than clients. `api.validation` limits the fields of client requests.
     ("grpc.max_receive_message_length", limits.PEER_MESSAGE_SIZE_BYTES_MAX),
@@ -58,9 +62,10 @@ class Listener:
         self, transport: str, listen: str, authenticator: Authenticator, memory: MemoryBudget
     ) -> None:
         """Create the server. `transport` and `listen` are the settings `node.transport` and `node.listen`."""
+        self._limiter = OpenCallLimiter(authenticator, memory)
         create_server: Any = {
             "kvwire": kvwire.server,
-            "grpcio": partial(grpc.aio.server, interceptors=[OpenCallLimiter(authenticator, memory)]),
+            "grpcio": partial(grpc.aio.server, interceptors=[self._limiter]),
         }[transport]
         # kvwire ignores the options for grpcio.
         self.server: grpc.aio.Server = create_server(options=(*SERVER_OPTIONS, *memory_options(memory)))
@@ -99,6 +104,16 @@ class Listener:
             raise cannot_listen(self._listen, "node.listen", error) from error
         await self.server.start()
         return int(port)
+
+    async def stop(self, grace: Seconds) -> None:
+        """Reject new calls, and wait up to `grace` seconds for those in flight."""
+        if self.wire is None:
+            # grpcio's stop cancels the calls that wait for a handler, regardless of the grace period.
+            # A client cannot tell that they had no effect, so it could not repeat an eventual write.
+            self._limiter.refuse_calls(Unavailable("the node is stopping; use another node"))
+            await asyncio.sleep(GRPCIO_REFUSAL)
+            grace = max(0.0, grace - GRPCIO_REFUSAL)
+        await self.server.stop(grace)
 
     def reload_tls(self) -> None:
         """Use the authenticator's current TLS settings for new connections. This works only with kvwire."""

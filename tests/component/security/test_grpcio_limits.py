@@ -19,7 +19,7 @@ from kvnode.api import grpcio_limits
 from kvnode.api.health import HealthService
 from kvnode.api.listener import Listener
 from kvnode.config.settings import Security
-from kvnode.errors import Overloaded
+from kvnode.errors import Overloaded, Unavailable
 from kvnode.grpc_status import from_rpc_error
 from kvnode.memory_budget import SIZE_BYTES_MIN, MemoryBudget
 from kvnode.protocol.placement.cluster_map import ClusterMap
@@ -59,8 +59,8 @@ async def send_forever(requests: AsyncIterator[bytes], context: Any) -> AsyncIte
 
 
 @pytest.fixture
-async def address(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[str]:
-    """Run a grpcio listener with a small limit and two users."""
+async def listener(monkeypatch: pytest.MonkeyPatch) -> Listener:
+    """Create a grpcio listener with a small limit and two users."""
     monkeypatch.setattr(limits, "GRPCIO_CALLS_MAX", LIMIT)
     rules = AccessRules(epoch=1)
     for user, token in TOKENS.items():
@@ -79,6 +79,11 @@ async def address(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[str]:
         listener.interceptor.add_registered_method_handlers(service, {name: handler})
     endless: Any = {"Send": grpc.stream_stream_rpc_method_handler(send_forever)}
     listener.server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("test.Endless", endless)])
+    return listener
+
+
+@pytest.fixture
+async def address(listener: Listener) -> AsyncIterator[str]:
     try:
         yield f"127.0.0.1:{await listener.start()}"
     finally:
@@ -113,6 +118,26 @@ async def test_unread_small_responses_on_many_connections_are_limited(
 ) -> None:
     held = [await fill(stack, address, path=path) for _ in range(3)]
     assert held == [LIMIT + SHARE, SHARE // 8, 0]
+
+
+async def test_stopping_server_first_refuses_calls_with_a_definite_error(
+    listener: Listener, address: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The stop of grpcio 1.86.1 cancels waiting calls, so the clients must have left by then."""
+    monkeypatch.setattr("kvnode.api.listener.GRPCIO_REFUSAL", 3_600.0)
+    async with grpc.aio.insecure_channel(address) as channel:
+        unary: Any = channel.unary_unary(UNARY)
+        await unary(b"", metadata=credentials("alice"))
+        stop = asyncio.create_task(listener.stop(3_600.0))
+        await asyncio.sleep(0)
+        try:
+            with pytest.raises(grpc.aio.AioRpcError, match="is stopping") as refusal:
+                await unary(b"", metadata=credentials("alice"))
+        finally:
+            stop.cancel()
+    error = from_rpc_error(refusal.value)
+    assert isinstance(error, Unavailable)
+    assert error.definite
 
 
 async def test_user_who_fills_the_limit_leaves_a_reserve_for_others(
