@@ -103,6 +103,7 @@ if TYPE_CHECKING:
     from kvclient._sync.transaction import OptimisticTransaction
     from kvclient._sync.txn import Txn
     from kvclient._sync.watch import Watch
+    from kvclient.mirror_snapshot import MirrorSnapshot
 
 _LAZY = {
     "AsyncBatch": "_async.batch",
@@ -123,6 +124,7 @@ _LAZY = {
     "LossEvent": "_sync.lease",
     "Lock": "_sync.lock",
     "Mirror": "_sync.mirror",
+    "MirrorSnapshot": "mirror_snapshot",
     "Session": "_sync.session",
     "OptimisticTransaction": "_sync.transaction",
     "Txn": "_sync.txn",
@@ -184,6 +186,7 @@ __all__ = [
     "LockTimeout",
     "LossEvent",
     "Mirror",
+    "MirrorSnapshot",
     "NoLeader",
     "NoSpace",
     "NotANumber",

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import math
 from collections import Counter, deque
 from collections.abc import Iterator
 from contextlib import suppress
@@ -108,6 +109,13 @@ def decode(key: bytes, value: bytes, model: Any) -> Any:
 
 def document_of(value: Any, model: Any) -> Any:
     """Return a typed value as a JSON document. Raise ValueError if `model` could not read that back."""
+    document = _serialize(value, model)
+    _check_excluded(value, model, document)
+    return document
+
+
+def _serialize(value: Any, model: Any) -> Any:
+    """Do the same as `document_of`, but accept that excluded fields are missing."""
     kind = get_origin(model) or model
     if isinstance(kind, type) and _is_model(kind) and not isinstance(value, kind):
         raise ValueError(f"it is not a valid {_name(model)}, but a {type(value).__name__}")
@@ -123,6 +131,26 @@ def document_of(value: Any, model: Any) -> Any:
     if loss := _loss(value, read_back, model, text):
         raise ValueError(f"{_name(model)} would not be read back as it is: {loss}")
     return document
+
+
+def _check_excluded(value: Any, model: Any, document: Any) -> None:
+    """Raise ValueError if the document lacks the value of a field that has `exclude=True`."""
+    if given := _excluded_values(value):
+        read_back = _excluded_values(_validate(model, json.dumps(document)))
+        if lost := [name for name, content in given if (name, content) not in read_back]:
+            raise ValueError(
+                f"the field {lost[0]} has exclude=True, so its value would be lost; remove that option to "
+                "store the field, or make it a private attribute"
+            )
+
+
+def _excluded_values(value: Any) -> list[tuple[str, Any]]:
+    return [(name, getattr(part, name, None)) for part in _parts(value) for name in _excluded_names(part)]
+
+
+def _excluded_names(instance: Any) -> list[str]:
+    described = getattr(type(instance), "__pydantic_fields__", {})
+    return [name for name, field in described.items() if field.exclude]
 
 
 def _is_model(kind: type) -> bool:
@@ -141,6 +169,8 @@ def _loss(value: Any, read_back: Any, model: Any, text: str) -> str:
             )
     if _secrets(before) - _secrets(after):
         return "a secret would become asterisks; add a field_serializer that returns get_secret_value()"
+    if lost := _non_finite(before) - _non_finite(after):
+        return f'{min(lost)} would become null; declare a float, and set ser_json_inf_nan to "strings"'
     binary = [{part for part in parts if isinstance(part, bytes)} for parts in (before, after)]
     if binary[0] - binary[1] and binary[1] - binary[0]:
         return f"its bytes would change; {_BYTES_ADVICE}"
@@ -155,6 +185,10 @@ def _loss(value: Any, read_back: Any, model: Any, text: str) -> str:
             "serialization_alias and init=False"
         )
     return ""
+
+
+def _non_finite(parts: list[Any]) -> set[str]:
+    return {str(part) for part in parts if isinstance(part, float) and not math.isfinite(part)}
 
 
 def _dict_keys(parts: list[Any]) -> set[Any]:
@@ -304,8 +338,7 @@ def _places(value: Any, document: Any) -> Iterator[tuple[Any, Any]]:
 
 def _add(place: dict[str, Any], instance: Any, unknown: dict[str, Any]) -> None:
     """Add stored fields to an object's document. Computed and excluded ones get their present values."""
-    excluded = [name for name, field in _members(type(instance)).items() if getattr(field, "exclude", False)]
-    declared = {*getattr(type(instance), "model_computed_fields", ()), *excluded}
+    declared = {*getattr(type(instance), "model_computed_fields", ()), *_excluded_names(instance)}
     for name, stored in unknown.items():
         present = getattr(instance, name) if name in declared else stored
         place.setdefault(name, _dump(Any, present.get_secret_value() if _secrets([present]) else present))
@@ -354,7 +387,7 @@ class Readings:
         Raises:
             ValueError: The value is invalid, or an unknown field could be lost or change its meaning.
         """
-        document = document_of(value, model)
+        document = _serialize(value, model)
         plain = json.dumps(document)
         readings = [reading for found in self._by_key.values() for reading in found]
         unknown = {id(reading.value): reading.of_root for reading in readings if reading.of_root}
@@ -383,6 +416,7 @@ class Readings:
             lost = [*source.of_root] if own and meanings[0] != meanings[1] else []
         if lost:
             raise _could_lose(lost[0])
+        _check_excluded(value, model, document)
         return document
 
     def check_replacement(self, key: bytes, value: Any, stored: bytes) -> None:

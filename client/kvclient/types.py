@@ -213,10 +213,10 @@ class _Content(_Result):
         return format(str(self), specification)
 
     def __bool__(self) -> bool:
-        if self.value in _FALSE_DOCUMENTS:
+        if self.value.strip() in _FALSE_DOCUMENTS:
             warnings.warn(
                 f"The result for the key {self.key!r} is true because the key exists, although its value is "
-                f"{self.text}. Test `.json()` for the value, or `is not None` for the key's existence.",
+                f"{self.text.strip()}. Test `.json()` for the value, or `is not None` for its existence.",
                 RuntimeWarning,
                 stacklevel=2,
             )

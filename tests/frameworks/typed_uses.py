@@ -87,6 +87,7 @@ async def only_a_watch_that_may_resync_yields_resyncs(kv: kvclient.AsyncClient) 
 def keys_of_a_mirror_are_bytes(mirror: kvclient.Mirror) -> dict[bytes, KeyValue]:
     assert_type(sorted(mirror.keys()), list[bytes])
     assert_type(mirror.get("a"), KeyValue | None)
+    assert_type(mirror.copy().get("a", "0"), KeyValue)
     return dict(mirror)
 
 

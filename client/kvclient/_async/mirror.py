@@ -20,6 +20,7 @@ from kvclient._backend.channels import process_lock
 from kvclient._decoding import default_item, key_value_from
 from kvclient._requests import deadline_after, invalid, wait_seconds
 from kvclient.errors import ClientClosed, DeadlineExceeded, KvError
+from kvclient.mirror_snapshot import MirrorSnapshot
 from kvclient.types import Duration, KeyValue, StrOrBytes
 from kvcommon.hashing import shard_of
 
@@ -169,16 +170,16 @@ class AsyncMirror(Subscription, Mapping[StrOrBytes, KeyValue]):
         """
         return self.copy().values()
 
-    def copy(self) -> dict[bytes, KeyValue]:
+    def copy(self) -> MirrorSnapshot:
         """Take a snapshot of the mirror.
 
         Returns:
-            A dict in key order, which later changes do not affect.
+            A mapping that is read like the mirror, and that later changes do not affect.
         """
         self._check_opened()
         with self._mutex:
-            items = [item for rows in self._rows.values() for item in rows.items()]
-        return dict(sorted(items))
+            items = [item for rows in self._rows.values() for item in rows.values()]
+        return MirrorSnapshot(items)
 
     async def wait_for(self, condition: Callable[[], object], wait_timeout: Duration | None = None) -> None:
         """Wait until `condition()` is true. It is evaluated at once and after each change.

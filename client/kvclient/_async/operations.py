@@ -906,7 +906,8 @@ class AsyncOperations:
 
         Args:
             body: The function, which receives the transaction. It may run several times, so it should have no
-                other side effects. Its exceptions abort the transaction and propagate.
+                other side effects. Its exception aborts the transaction and propagates, unless the run may
+                have read inconsistent values. The function then runs again.
             timeout: Seconds for all runs together. None uses the client's default.
 
         Returns:

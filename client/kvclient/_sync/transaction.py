@@ -4,6 +4,7 @@
 Invariants:
 - Nothing is written unless the body completes without an exception, and then all of it or nothing.
 - Every key that was read is compared at commit with the revision that was read.
+- An exception of the body propagates only if the keys that it has read belong to one state of the store.
 """
 
 from __future__ import annotations
@@ -27,7 +28,15 @@ from kvclient._requests import Call
 from kvclient._reservation import Reservation
 from kvclient._sync.txn import Txn
 from kvclient._typed_reads import TypedReads
-from kvclient.errors import Conflict, DeadlineExceeded, KvError, Overloaded, QueueTimeout, Unavailable
+from kvclient.errors import (
+    Conflict,
+    DeadlineExceeded,
+    KvError,
+    Overloaded,
+    QueueTimeout,
+    TransientError,
+    Unavailable,
+)
 from kvclient.expressions import Delete, Increment, Key, Put
 from kvclient.types import Consistency, Duration, StrOrBytes, TxnResult, Value
 
@@ -48,7 +57,8 @@ class OptimisticTransaction:
     """A transaction that reads keys, buffers its writes, and commits them when its block ends.
 
     Create it with `kv.transaction()` or `kv.run_in_transaction`. The commit raises `Conflict` if a key that
-    was read has changed. Nothing is written in that case, or if the block raises.
+    was read has changed. Nothing is written in that case, or if the block raises. If the block raises after
+    reading several keys, and one of them has changed, `Conflict` replaces its exception.
     """
 
     def __init__(  # noqa: DOC101, DOC103
@@ -97,6 +107,15 @@ class OptimisticTransaction:
             self._reservation.held = list(self._reserved)
         if error is None:
             self._commit()
+        elif (
+            len(self._read) > 1
+            and isinstance(error, Exception)
+            and not isinstance(error, Conflict | TransientError)
+        ):
+            # The reads happened at different times, so the body may have rejected a state that never existed.
+            self._writes.clear()
+            self._commit()
+            self.result = None
         # After a conflict, the next attempt takes over the reservations.
         if (
             self._reservation is not None

@@ -12,7 +12,7 @@ import inspect
 import os
 import re
 import traceback
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable
 from contextlib import closing
 from dataclasses import dataclass, replace
 from enum import StrEnum
@@ -199,6 +199,22 @@ class Context:
     def namespace_text(self) -> str:
         """The namespace and its source, for messages."""
         return f"the namespace '{Encoding.TEXT.encode(self.namespace)}' of {self.url_source}"
+
+    @property
+    def differs_from_application(self) -> bool:
+        """True if KVCLIENT_URL is set, and names another namespace or none of the `endpoints`."""
+        url = os.environ.get("KVCLIENT_URL", "").strip()
+        if not url or self.url_source == "KVCLIENT_URL":
+            return False
+        application = Context(url)
+        return not application.names_any(self._settings.endpoints) or application.namespace != self.namespace
+
+    def names_any(self, endpoints: Iterable[str]) -> bool:
+        """Return True if `url` is valid and contains one of the addresses."""
+        try:
+            return not set(self._settings.endpoints).isdisjoint(endpoints)
+        except CliError:
+            return False
 
     @property
     def _settings(self) -> ClusterUri:

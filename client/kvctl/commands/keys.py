@@ -370,8 +370,16 @@ def delete(
         return Result({"deleted": deleted, "exact": True}, [f"deleted  {count_text(deleted, 'key')}"])
     with open_client(context) as client, _session(client, session) as target:
         result = target.delete(name, consistency=consistency.value, acks=acks, if_revision=if_revision)
+    if result.found is False:
+        _point_out_pattern(keys[0], "del --prefix")
     text = "did not exist" if result.found is False else f"deleted  revision {result.revision}"
     return _write_result(context, name, result, text, found=result.found)
+
+
+def _point_out_pattern(argument: str, command_text: str) -> None:
+    """Name the command for a prefix if an argument that matched no key ends with a wildcard."""
+    if argument.endswith("*"):
+        note(f"* is not a wildcard; did you mean kvctl {command_text} {shlex.quote(argument.rstrip('*'))}?")
 
 
 def _delete_all(context: Context, prefix: bytes, yes: bool) -> Result:
@@ -385,6 +393,8 @@ def _delete_all(context: Context, prefix: bytes, yes: bool) -> Result:
     shown = context.encoding.encode(prefix)
     with open_client(context) as client:
         count = client.count(prefix=prefix)
+        if not count:
+            _point_out_pattern(shown, "del --prefix")
         if count and not yes:
             first = list(client.range(prefix=prefix, limit=PREVIEW_KEYS, keys_only=True))
             preview = ", ".join(context.encoding.shorten(item.key) for item in first)
@@ -606,8 +616,8 @@ def range_(
             token = response.next_page_token
             if not token or (not show_all and len(items) >= limit):
                 break
-    if not items and prefix.endswith("*"):
-        note(f"PREFIX is not a pattern; did you mean kvctl range {shlex.quote(prefix.rstrip('*'))}?")
+    if not items:
+        _point_out_pattern(prefix, "range")
     return _range_result(context, items, token, keys_only)
 
 

@@ -227,11 +227,14 @@ def up(
     notices += etcd_notices
     if (added or transport or etcd is not None) and len(started) + len(non_members) < len(playground.names):
         notices.append("restart the running nodes to apply the new settings: kvctl cluster restart")
-    if variable := Context().url_source:
+    option = f" --dir {_short_path(playground.directory)}"
+    needed = ""
+    if (variable := Context().url_source) and not Context().names_any(playground.endpoints):
         notices.append(f"{variable} is set, so other commands use this playground only with --dir")
+        needed = option
     notices.append(
-        "try: kvctl put greeting hello    watch it: kvctl ui    "
-        f"stop it: kvctl cluster down --dir {_short_path(playground.directory)}"
+        f"try: kvctl put greeting hello{needed}    watch it: kvctl ui{needed}    "
+        f"stop it: kvctl cluster down{option}"
     )
     return Result(data, [",".join(playground.endpoints), *map(Notice, notices)])
 

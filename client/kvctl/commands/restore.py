@@ -356,7 +356,7 @@ def apply_(
         total = sum(plan.counts()[state] for state in states)
         try:
             with (
-                open_client(context.without_namespace()) as client,
+                open_client(context, whole_cluster=True) as client,
                 track_progress(
                     "Reversing" if reverse else "Restoring", "key", context.as_json, is_logged=True
                 ) as progress,

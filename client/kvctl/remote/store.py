@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -20,21 +19,23 @@ _KEY_IN_PYTHON = re.compile(r"\bkey b(['\"])")
 
 
 @contextmanager
-def open_client(context: Context, *, waits_for_cluster: bool = False) -> Iterator[Client]:
+def open_client(
+    context: Context, *, waits_for_cluster: bool = False, whole_cluster: bool = False
+) -> Iterator[Client]:
     """Yield a connected SDK client, and convert its errors to `CliError`.
 
     With `waits_for_cluster`, unreachable nodes are not an error yet, because the caller's operation retries.
+    With `whole_cluster`, the client ignores the URL's namespace.
     """
     import kvclient
     from kvcommon.errors import TLS_ADVICE
     from kvctl.remote.connection_errors import CONNECTION_FAILURE_REASONS, unreachable_error
 
     uri = context.uri
-    if context.url_source == "KVCTL_ENDPOINTS" and os.environ.get("KVCLIENT_URL", "").strip() not in (
-        "",
-        context.url,
-    ):
-        note("KVCTL_ENDPOINTS overrides KVCLIENT_URL, so your application may see other keys and locks")
+    if context.differs_from_application:
+        source = context.url_source or "--dir"
+        note(f"{source} overrides KVCLIENT_URL, so your application may see other keys and locks")
+    context = context.without_namespace() if whole_cluster else context
     try:
         client = kvclient.connect_sync(
             f"{context.url}?timeout={context.timeout_s}", credentials=uri.credentials

@@ -125,6 +125,13 @@ def test_truth_of_a_false_document_warns(client: kvclient.Client, key: str) -> N
         assert caught[0].filename == __file__
 
 
+def test_truth_of_a_false_line_from_a_pipe_warns(client: kvclient.Client) -> None:
+    client.put("piped", "false\n")
+    with pytest.warns(RuntimeWarning, match="its value is false[.]"):
+        assert client.get("piped")
+    client.delete("piped")
+
+
 def test_false_default_is_false_and_results_can_be_formatted(client: kvclient.Client) -> None:
     assert not client.get("missing", default="false")
     client.delete("sum")

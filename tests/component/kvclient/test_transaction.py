@@ -160,6 +160,40 @@ async def test_transaction_sends_nothing_if_its_body_raises_or_is_cancelled(
     assert await text_of(kv, "w") is None
 
 
+async def test_exception_that_rests_on_inconsistent_reads_causes_a_retry(kv: kvclient.AsyncClient) -> None:
+    """The job moves between the two reads of the first run, which finds it under neither key."""
+    await kv.put("running", "job")
+    moves = [kv.txn().then(kvclient.Delete("running"), kvclient.Put("queued", "job"))]
+
+    async def find_job(t: kvclient.AsyncOptimisticTransaction) -> str:
+        for state in ("queued", "running"):
+            if await t.get(state) is not None:
+                return state
+            if moves:
+                await moves.pop().commit()
+        raise LookupError
+
+    assert await kv.run_in_transaction(find_job) == "queued"
+
+
+@pytest.mark.parametrize(("keys", "checks"), [("a", 0), ("ab", 1)])
+async def test_exception_that_rests_on_consistent_reads_propagates(
+    cluster: FakeCluster, kv: kvclient.AsyncClient, keys: str, checks: int
+) -> None:
+    t = kv.transaction()
+
+    async def fail() -> None:
+        async with t:
+            for key in keys:
+                await t.get(key)
+            t.put("w", "1")
+            raise LookupError
+
+    with pytest.raises(LookupError):
+        await fail()
+    assert (cluster.calls("Txn"), t.result, await kv.get("w")) == (checks, None, None)
+
+
 async def test_transaction_cannot_be_used_outside_its_with_block(kv: kvclient.AsyncClient) -> None:
     t = kv.transaction()
     with pytest.raises(errors.InvalidArgument, match="inside `async with`"):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import json
+import math
 import pickle
 import subprocess
 import sys
@@ -120,6 +121,22 @@ class Price(BaseModel):
     cents: Annotated[int, AfterValidator(lambda euros: euros * 100)]
 
 
+class Login(BaseModel):
+    password_hash: str = Field("", exclude=True)
+
+
+class Measurement(BaseModel):
+    details: dict[str, Any]
+
+
+async def test_update_does_not_drop_an_excluded_field_that_it_has_set(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json=[{}])
+    with pytest.raises(InvalidArgument, match="password_hash has exclude=True"):
+        await kv.update("k", list[Login], lambda logins: setattr(logins[0], "password_hash", "x"))
+    await kv.put("k", json=Login())
+    assert await kv.get("k") == "{}"
+
+
 class Stamped(BaseModel):
     email: Annotated[str, AfterValidator(str.lower)]
     counts: dict[int, int] = {}
@@ -152,6 +169,8 @@ async def test_update_does_not_count_under_a_key_that_becomes_a_string(kv: kvcli
         (Parcel([PricedItem("tea")], sample=PricedItem("jam")), "PricedItem would become"),
         (Parcel([Item("tea"), Gift("jam")]), "Gift would become"),
         (Tally(counts={7: 1}), "key 7 would become a string"),
+        (Login(password_hash="hunter2"), "password_hash has exclude=True"),
+        (Measurement(details={"limit": math.inf}), "inf would become null"),
         (Price(cents=3), "a validator changes it at each read"),
     ],
 )

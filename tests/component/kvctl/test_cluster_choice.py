@@ -81,6 +81,13 @@ def test_overridden_url_of_the_application_is_pointed_out(
 ) -> None:
     monkeypatch.setenv("KVCLIENT_URL", f"kv://{cluster.endpoints}/wiki")
     assert "KVCTL_ENDPOINTS overrides KVCLIENT_URL" in run("put", "k", "v").err
+    monkeypatch.delenv("KVCTL_ENDPOINTS")
+    node = cluster.endpoints.split(",")[-1]
+    assert "--endpoints overrides KVCLIENT_URL" in run("-e", node, "put", "k", "v").err
+    assert "overrides" not in run("-e", f"kv://{node}/wiki", "put", "k", "v").err
+    assert "overrides" not in run("put", "k", "v").err
+    monkeypatch.setenv("KVCLIENT_URL", "kv://other.invalid")
+    assert "--endpoints overrides KVCLIENT_URL" in run("-e", node, "put", "k", "v").err
 
 
 def test_playground_is_not_deleted_in_place_of_another_cluster(run: Run, tmp_path: Path) -> None:

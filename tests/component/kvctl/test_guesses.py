@@ -137,6 +137,8 @@ def test_right_guesses_work(run: Run, cluster: AdminCluster) -> None:
 def test_guess_that_parses_with_another_meaning_is_pointed_out(run: Run, cluster: AdminCluster) -> None:
     run("put", "ab", "1")
     assert "did you mean kvctl range a?" in run("ls", "a*").err
+    assert "did you mean kvctl del --prefix a?" in run("del", "a*").err
+    assert "did you mean kvctl del --prefix a?" in run("del", "--prefix", "a*", "--yes").err
     assert "not the range between them" in run("del", "a", "b").err
 
 

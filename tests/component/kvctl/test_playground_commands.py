@@ -191,6 +191,11 @@ def test_cluster_commands_manage_the_playground_whatever_the_url_names(
     monkeypatch.setenv("KVCLIENT_URL", "kv://production.invalid/wiki")
     result = run("cluster", "up", "-d", str(directory), "--nodes", "1", "--base-port", str(free_base_port(1)))
     assert "KVCLIENT_URL is set, so other commands use this playground only with --dir" in result.err
+    assert "try: kvctl put greeting hello --dir " in result.err
+    with monkeypatch.context() as patch:
+        patch.setenv("KVCLIENT_URL", f"kv://{result.out.strip()}/wiki")
+        assert "only with --dir" not in run("cluster", "up", "-d", str(directory)).err
+        assert "--dir overrides KVCLIENT_URL" in run("get", "k", "--dir", str(directory)).err
     asked: list[list[str]] = []
 
     def change_members(admin: Admin, **change: object) -> None:

@@ -194,6 +194,25 @@ async def test_watch_fails_over_when_its_node_hangs(cluster: SimulatedCluster, k
 
 
 @on_simulated_cluster(shards=2)
+async def test_copy_of_a_mirror_finds_the_same_keys_as_the_mirror(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    await kv.put("f/a", "1")
+    async with kv.mirror("f/") as flags:
+        snapshot = flags.copy()
+        for view in (flags, snapshot):
+            for key in ("f/a", b"f/a"):
+                assert view[key].text == view.get(key, "0").text == "1"
+                assert key in view
+                assert key in view.keys()  # noqa: SIM118
+                assert (key, view[key]) in view.items()
+            assert (view.get("f/b"), view.get("f/b", "0").json(), list(view)) == (None, 0, [b"f/a"])
+        await kv.put("f/b", "2")
+        await flags.wait_for(lambda: "f/b" in flags, wait_timeout=10)
+    assert (len(snapshot), "f/b" in snapshot) == (1, False)
+
+
+@on_simulated_cluster(shards=2)
 async def test_mirror_stays_readable_during_an_outage_and_reports_its_staleness(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:

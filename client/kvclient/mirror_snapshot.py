@@ -1,0 +1,58 @@
+"""The contents of a mirror at one moment."""
+
+from __future__ import annotations
+
+from collections.abc import ItemsView, Iterable, Iterator, KeysView, Mapping
+from typing import TYPE_CHECKING, overload
+
+from kvclient._decoding import default_item
+from kvclient.types import KeyValue, StrOrBytes
+
+
+class MirrorSnapshot(Mapping[StrOrBytes, KeyValue]):
+    """The read-only mapping that `mirror.copy()` returns.
+
+    As in the mirror, keys are looked up as str or bytes, and iterated as bytes, in order.
+    """
+
+    def __init__(self, items: Iterable[KeyValue]) -> None:  # noqa: DOC101, DOC103
+        self._items = {item.key: item for item in sorted(items, key=lambda item: item.key)}
+
+    def __getitem__(self, key: StrOrBytes) -> KeyValue:
+        found = self._items.get(key.encode() if isinstance(key, str) else key)
+        if found is None:
+            raise KeyError(key)
+        return found
+
+    @overload  # type: ignore[override]
+    def get(self, key: StrOrBytes, default: None = None) -> KeyValue | None: ...
+
+    @overload
+    def get(self, key: StrOrBytes, default: StrOrBytes) -> KeyValue: ...
+
+    def get(self, key: StrOrBytes, default: StrOrBytes | None = None) -> KeyValue | None:
+        """Look up a key.
+
+        Args:
+            key: The whole key, including the mirror's prefix.
+            default: The value of a key that does not exist. The result then has revision 0.
+
+        Returns:
+            The key with its value, or None if it does not exist.
+        """
+        return super().get(key, default_item(key, default))
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._items)
+
+    def __len__(self) -> int:
+        return len(self._items)
+
+    def __repr__(self) -> str:
+        return f"MirrorSnapshot({list(self._items.values())!r})"
+
+    if TYPE_CHECKING:
+
+        def keys(self) -> KeysView[bytes]: ...  # noqa: D102
+
+        def items(self) -> ItemsView[bytes, KeyValue]: ...  # noqa: D102
