@@ -773,13 +773,23 @@ def test_until_now_includes_the_last_write_although_the_clusters_clock_is_ahead(
     kv: kvclient.Client, command: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kv.put("config", "good")
+    command("backup file")
+    kv.put("config", "bad")
     wall_clock = time.time
     wall_clock_ns = time.time_ns
     monkeypatch.setattr(time, "time", lambda: wall_clock() - 60)
     monkeypatch.setattr(time, "time_ns", lambda: wall_clock_ns() - 60 * 10**9)
-    command("backup file")
-    kv.put("config", "bad")
     assert command("restore plan file --prefix= --until now -o json").json["change"] == 1
+
+
+def test_plan_in_a_namespace_leaves_out_the_key_that_equals_the_namespace(
+    cluster: Playground, kv: kvclient.Client, command: Run
+) -> None:
+    kv.put_many({"app/": "outside", "app/a": "inside"})
+    command("backup file")
+    kv.delete_prefix("app/")
+    plan = command(f"restore plan file --prefix= -o json -e kv://{cluster.endpoints[0]}/app")
+    assert plan.json["create"] == 1
 
 
 def test_mistyped_command_or_keyspace_is_refused(kv: kvclient.Client, command: Run) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
@@ -26,7 +27,7 @@ from kvctl.cli.backup_options import (
     optional_time_ms,
 )
 from kvctl.cli.errors import CliError, ExitCode, usage
-from kvctl.cli.format import HLC_COUNTER_BITS, count_text
+from kvctl.cli.format import count_text
 from kvctl.cli.options import CLUSTER, Context, OperationTimeout, Results, command, command_group
 from kvctl.cli.output import Part, Result, verbatim
 from kvctl.cli.progress import track_progress
@@ -99,7 +100,8 @@ def plan_(
     selected = native_prefix(context, prefix, keyspace)
     began_ms = _now_ms()
     at_ms = optional_time_ms("--at", at)
-    until_ms = optional_time_ms("--until", until)
+    # A write has the time of its node, which may be ahead of any other clock. So "now" excludes no timestamp.
+    until_ms = sys.maxsize if until == "now" else optional_time_ms("--until", until)
     if delete and until is None:
         raise usage("--delete needs --until", "pass --until now to delete every key that the backup lacks")
     check_replaceable(file)
@@ -108,15 +110,12 @@ def plan_(
     with opened(context, source, at_ms, identity) as (path, backup), temporary_database() as database:
         header = backup.header
         _check_backup(header, path, from_cluster or topology.cluster_id, until_ms)
-        comparison = Comparison(database, selected)
+        comparison = Comparison(database, selected, context.namespace)
         comparison.add_backup(_shown(context, "Reading the backup", backup), header.taken_ms)
         cuts = _Cuts(context, source, header, identity)
         later_ms = 0
         if until_ms is not None and until_ms < began_ms:
             later_ms = cuts.add_those_around(until_ms, comparison)
-        elif until_ms is not None:
-            # Writes have the cluster's time, which can be ahead of this host's, as after a crash.
-            until_ms = max(until_ms, topology.hlc >> HLC_COUNTER_BITS)
         deletes = cuts.deletes_of_own_delta(selected)
         live = read_snapshot(
             context,

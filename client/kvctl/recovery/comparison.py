@@ -40,11 +40,13 @@ class _Side(NamedTuple):
 class Comparison:
     """The keys with a prefix in a backup and in the cluster. Add the sides first, and then call `changes`."""
 
-    def __init__(self, database: sqlite3.Connection, prefix: bytes) -> None:
+    def __init__(self, database: sqlite3.Connection, prefix: bytes, namespace: bytes = b"") -> None:
         self.counts = Counter[str]()
         """The number of keys that are "equal", and of those that are "newer" than the backup."""
         self._database = database
         self._prefix = prefix
+        self._namespace = namespace
+        """The start of the prefix. The key that equals it lies outside the namespace."""
         self._keyspaces: dict[str, dict[str, KeyspaceInfo]] = {}
         self._has_later_cut = False
         for table in ("old", "live"):
@@ -101,7 +103,8 @@ class Comparison:
         return any(name in names for names in self._keyspaces.values())
 
     def _selected(self, chunk: BackupChunk) -> Iterator[Row]:
-        return (row for row in rows_of(chunk) if row.key.startswith(self._prefix))
+        rows = rows_of(chunk)
+        return (row for row in rows if row.key.startswith(self._prefix) and row.key != self._namespace)
 
     def _add(self, table: str, chunks: Iterable[BackupChunk], taken_ms: int) -> None:
         keyspaces = self._keyspaces[table] = {}
