@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import ItemsView, Iterable, Iterator, KeysView, Mapping
-from typing import TYPE_CHECKING, overload
+from typing import cast, overload
 
 from kvclient._decoding import default_item
 from kvclient.types import KeyValue, StrOrBytes
@@ -51,8 +51,18 @@ class MirrorSnapshot(Mapping[StrOrBytes, KeyValue]):
     def __repr__(self) -> str:
         return f"MirrorSnapshot({list(self._items.values())!r})"
 
-    if TYPE_CHECKING:
+    def keys(self) -> KeysView[bytes]:
+        """List the keys.
 
-        def keys(self) -> KeysView[bytes]: ...  # noqa: D102
+        Returns:
+            A view of the keys as bytes. Its `in` also accepts a str.
+        """
+        return cast("KeysView[bytes]", super().keys())
 
-        def items(self) -> ItemsView[bytes, KeyValue]: ...  # noqa: D102
+    def items(self) -> ItemsView[bytes, KeyValue]:
+        """List the keys and values.
+
+        Returns:
+            A view of the pairs, whose keys are bytes.
+        """
+        return cast("ItemsView[bytes, KeyValue]", super().items())
