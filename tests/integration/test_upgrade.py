@@ -114,6 +114,17 @@ def _start(cluster: Playground, name: str, build: Sequence[str]) -> None:
     cluster.start(name)
 
 
+async def _outrun_stopped_node(kv: kvclient.AsyncClient) -> None:
+    """Fill four memtables with writes to one shard, so that a stopped node needs a snapshot of that shard."""
+    size_bytes = SETTINGS["storage.memtable_size_bytes"] // 16
+    for number in range(64):
+        await kv.put(f"{{padding}}/{number}", bytes(size_bytes))
+
+
+def _snapshots_installed(cluster: Playground, name: str) -> int:
+    return cluster.node(name).log_path.read_text().count("snapshot installed")
+
+
 async def test_rolling_upgrade_can_be_rolled_back_until_finished(tmp_path: Path) -> None:
     """An earlier commit is upgraded to this build under load, with a rollback, and no write fails or is lost.
 
@@ -126,25 +137,34 @@ async def test_rolling_upgrade_can_be_rolled_back_until_finished(tmp_path: Path)
         async with harness.connect(cluster) as client:
             load = Load(client)
 
-            async def switch(name: str, build: Sequence[str], *, kill: bool = False) -> None:
+            async def switch(
+                name: str, build: Sequence[str], *, kill: bool = False, needs_snapshot: bool = False
+            ) -> None:
                 load.is_killing = kill
                 await asyncio.to_thread(cluster.kill if kill else cluster.stop, name)
+                snapshots = _snapshots_installed(cluster, name)
+                if needs_snapshot:
+                    await _outrun_stopped_node(client)
                 await load.progress()
                 load.is_killing = False
                 await asyncio.to_thread(_start, cluster, name, build)
                 await asyncio.to_thread(cluster.wait_serving)
                 await asyncio.to_thread(harness.restore_preferred_leaders, cluster)
                 await load.progress()
+                if needs_snapshot:
+                    await harness.eventually(
+                        lambda: _snapshots_installed(cluster, name) > snapshots, f"a snapshot on {name}"
+                    )
 
             finished = await asyncio.to_thread(kvctl, cluster, "node", "finish-upgrade")
             assert "there is no upgrade to finish" in finished
             # After a kill, the other build must replay entries from the WAL.
             await switch("n1", new, kill=True)
-            await switch("n3", new)
+            await switch("n3", new, needs_snapshot=True)
             # n3 leads shard 0, so the new build decides.
             assert "n2 does not run the new release yet" in await _finish(cluster)
             await switch("n1", old, kill=True)
-            await switch("n3", old)
+            await switch("n3", old, needs_snapshot=True)
             for name in cluster.names:
                 await switch(name, new)
             with pytest.raises(CliError, match=f"has version {MIN_SUPPORTED}: .* node finish-upgrade"):
@@ -154,7 +174,6 @@ async def test_rolling_upgrade_can_be_rolled_back_until_finished(tmp_path: Path)
             await load.progress()
             await switch("n2", new, kill=True)
             await load.stop_and_check(cluster)
-        harness.await_log(cluster, "n1", "snapshot installed")
         cluster.stop("n3")
         with pytest.raises(PlaygroundError) as refused:
             _start(cluster, "n3", old)
