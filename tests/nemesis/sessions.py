@@ -3,7 +3,7 @@
 Each client makes sequential eventual writes to its own keys, so the writes of a key are totally ordered. A
 read must return the last write that the session made or saw, or a later one. An earlier value or none is
 allowed if the missed write was superseded. An earlier value is also allowed if it was applied after the
-missed write.
+missed write. A write with an unknown outcome may reach a node after the session's later writes.
 """
 
 from __future__ import annotations
@@ -141,6 +141,7 @@ def _check_key(key: str, ops: list[Op], *, is_clock_wrong: bool) -> list[Failure
         failures.append(Failure("session", key, "a final write status never changes", f"{before}\n  {after}"))
     floor = ""
     """The value that the session has written or seen last."""
+    first_read: dict[str, Op] = {}
     for op in ops:
         if op.outcome is not Outcome.OK or op.op not in ("put", "get"):
             continue
@@ -155,17 +156,29 @@ def _check_key(key: str, ops: list[Op], *, is_clock_wrong: bool) -> list[Failure
             rule = "a definitely failed write took effect"
             failures.append(Failure("session", key, rule, f"{write}\n  {op}"))
             continue
+        if write is not None:
+            first_read.setdefault(op.value, op)
         if floor and (write is None or write.invoked < puts[floor].invoked):
-            if not _may_be_missed(op, puts[floor], statuses.get(floor), is_clock_wrong=is_clock_wrong):
-                message = f"{puts[floor]}\n  {statuses.get(floor, 'its status is not known')}\n  {op}"
+            is_concurrent = (
+                write is not None
+                and write.outcome is Outcome.UNKNOWN
+                and first_read[op.value].invoked > puts[floor].invoked
+            )
+            may_be_later = is_concurrent or is_clock_wrong
+            if not _may_be_missed(op, puts[floor], statuses.get(floor), may_be_later=may_be_later):
+                status = statuses.get(floor, "its status is not known")
+                message = "\n  ".join(str(each) for each in (puts[floor], status, write, op) if each)
                 failures.append(Failure("session", key, "read-your-writes and monotonic reads", message))
         elif write is not None:
             floor = op.value
     return failures
 
 
-def _may_be_missed(read: Op, write: Op, status: Op | None, *, is_clock_wrong: bool) -> bool:
-    """Return True if the write's status explains why the read did not return it."""
+def _may_be_missed(read: Op, write: Op, status: Op | None, *, may_be_later: bool) -> bool:
+    """Return True if the write's status explains why the read did not return it.
+
+    `may_be_later` is True if the earlier write that the read has returned can be ordered after `write`.
+    """
     if status is None:
         # A write that was seen but never acknowledged has no operation id, so its status is unknown.
         return write.outcome is not Outcome.OK
@@ -174,7 +187,6 @@ def _may_be_missed(read: Op, write: Op, status: Op | None, *, is_clock_wrong: bo
     if not read.found:
         return False  # The write was applied, and this workload never deletes.
     if read.more["tentative"]:
-        # A tentative value may still be superseded. Only excessive clock skew can make an earlier write of
-        # the session look like the later one.
-        return is_clock_wrong
+        # A tentative value may still be superseded. It has no revision that could be compared.
+        return may_be_later
     return bool(status.revision) and (read.revision or 0) >= (status.revision or 0)

@@ -383,6 +383,21 @@ def test_session_non_monotonic_read_is_found(read: str | None, tentative: bool, 
     assert session_script(read, tentative=tentative).rules() == [rule]
 
 
+@pytest.mark.parametrize("was_seen", [False, True])
+def test_session_may_read_a_late_write_of_unknown_outcome_unless_it_has_overwritten_it(
+    was_seen: bool,
+) -> None:
+    """A paused node accepts "a" after its client has timed out and written "b" elsewhere."""
+    script = Script()
+    script.op("session", "put", "k", "a", UNKNOWN)
+    if was_seen:
+        script.op("session", "get", "k", "a", found=True, more={"tentative": True})
+    script.op("session", "put", "k", "b", more={"operation_id": "b"})
+    script.op("session", "get", "k", "a", found=True, more={"tentative": True})
+    script.op("session", "fate", "k", "b", revision=2, final=True, more={"state": str(WriteState.APPLIED)})
+    assert script.rules() == ["read-your-writes and monotonic reads"] * was_seen
+
+
 # ---- the history file and the command ----
 
 
