@@ -34,7 +34,7 @@ MODULE = _table(
 )
 
 CLIENT = _table(
-    ("set write store save insert", "use put(key, value)"),
+    ("set write store save insert", "use put(key, value), with ttl=SECONDS if the key should expire"),
     ("setex psetex", "use put(key, value, ttl=SECONDS)"),
     (
         "setnx add create put_if_not_exists",

@@ -10,6 +10,7 @@ Invariants:
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import json
 import math
@@ -250,12 +251,55 @@ def changed(value: Any, model: Any, change: Any) -> Any:
     if returned is None or returned is value:
         return value
     is_part = isinstance(returned, dict | list) and any(returned is part for part in parts)
-    if is_part or (returned != value and _contents(model, value) != before):
+    is_modified = returned != value and _contents(model, value) != before
+    if is_part or is_modified or _returns_default(value, returned, change):
         raise InvalidArgument(
             f"change: has modified the value or returned a part of it, and its result is a "
             f"{type(returned).__name__}; use a function that returns either nothing or the whole new value"
         )
     return returned
+
+
+class _Probe(dict[Any, Any]):
+    """A copy of a dict whose lookups mark a dict that they return as their default."""
+
+    def get(self, key: Any, default: Any = None) -> Any:
+        return super().get(key, _probe(default, _Default))
+
+    def pop(self, key: Any, *default: Any) -> Any:
+        return super().pop(key, *(_probe(each, _Default) for each in default))
+
+
+class _Default(_Probe):
+    """The default of a lookup in a `_Probe`."""
+
+
+def _probe(part: Any, kind: type[_Probe] = _Probe) -> Any:
+    if isinstance(part, dict):
+        return kind({key: _probe(inner) for key, inner in part.items()})
+    return [_probe(inner) for inner in part] if isinstance(part, list) else copy.deepcopy(part)
+
+
+def _returns_default(value: Any, returned: Any, change: Any) -> bool:
+    """Return True if a function has returned a lookup's default, as `lambda user: user.pop("x", {})` does.
+
+    A filter can return an equal dict, so the function runs once more, on a copy that marks such defaults.
+    """
+    if isinstance(value, dict) and isinstance(returned, dict) and value.keys() - returned.keys():
+        with suppress(Exception):  # The function may need a subclass of dict. Its first run has succeeded.
+            return isinstance(change(_probe(value)), _Default)
+    return False
+
+
+def replacement(key: bytes, stored: bytes, value: Any) -> Any:
+    """Return the document of a typed value that replaces `stored`, with the fields that its type lacks.
+
+    A stored value that the type cannot read is replaced as a whole. Raise ValueError as `Readings.document`.
+    """
+    readings = Readings()
+    with suppress(InvalidJson):
+        readings.decode(key, stored, type(value))
+    return readings.document(key, value, type(value))
 
 
 class _Reading:

@@ -5,7 +5,9 @@ from __future__ import annotations
 
 import copy
 import inspect
+import os
 import time
+import warnings
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, ClassVar, overload
@@ -24,8 +26,8 @@ from kvclient._sync.context import ClientContext
 from kvclient._sync.put_leases import lease_id
 from kvclient._sync.transaction import OptimisticTransaction
 from kvclient._sync.txn import Txn
-from kvclient._typed_reads import TypedDocument
-from kvclient.errors import Conflict, DeadlineExceeded, KvError, SessionInvalid
+from kvclient._typed_reads import TypedDocument, replacement
+from kvclient.errors import Conflict, DeadlineExceeded, KvError, QueueTimeout, SessionInvalid
 from kvclient.types import (
     Consistency,
     ConsistencyLike,
@@ -40,6 +42,18 @@ from kvclient.types import (
 
 PAGE_ITEMS = 500
 """The number of keys that `range` fetches per page."""
+PLAUSIBLE_TIMEOUT_S_MAX = 120
+"""No failover takes this long, so a longer timeout of a put was probably meant as a TTL."""
+
+
+def _warn_if_meant_as_ttl(timeout_s: float) -> None:
+    if timeout_s > PLAUSIBLE_TIMEOUT_S_MAX:
+        warnings.warn(
+            f"timeout={timeout_s:g} limits how long put waits, and does not make the key expire. Pass "
+            f"ttl={timeout_s:g} for that, or keep_ttl=False if the key should have no TTL.",
+            RuntimeWarning,
+            skip_file_prefixes=(os.path.dirname(_hints.__file__) + os.sep,),
+        )
 
 
 @_hints.explains_mistakes(_hints.CLIENT)
@@ -261,10 +275,12 @@ class Operations:
             consistency: "strong" returns when a majority has stored the write, and "eventual" as soon as one
                 replica has.
             if_revision: Write only if the key is at this revision, where 0 means that it must not exist. For
-                strong writes only.
+                strong writes only. With a model or a dataclass, the client first reads the key, and keeps the
+                stored fields that the type does not know, as `update` does.
             acks: The number of replicas that must store an eventual write before it returns. The default is
                 1.
-            timeout: Seconds for all attempts together. None uses the client's default.
+            timeout: Seconds for all attempts together. None uses the client's default. It is no TTL, so more
+                than two minutes cause a warning unless `ttl`, `lease` or `keep_ttl` is given.
 
         Returns:
             A `PutResult` with the key's new revision, or with the `operation_id` of an eventual write.
@@ -278,6 +294,15 @@ class Operations:
             kv.put("greeting", "hello")
             kv.put("user/7", json={"name": "Ada"}, ttl=3600)
         """
+        if timeout is not None and ttl is None and lease is None and keep_ttl is None:
+            _warn_if_meant_as_ttl(requests.timeout_seconds(timeout))
+        if if_revision and types.is_typed(json) and not isinstance(json, types.Value | KeyValue):
+            deadline = self._context.deadline(timeout)
+            stored = self.get(key, consistency=Consistency.STRONG, timeout=timeout)
+            if stored is not None and stored.revision == if_revision:
+                json = replacement(stored, json)
+            if (timeout := deadline - time.monotonic()) <= 0:
+                raise QueueTimeout("the timeout expired before the put was sent", key=requests.key_bytes(key))
         call = requests.put_call(
             self._namespace.full_key(key),
             requests.content(value, json),
@@ -391,7 +416,7 @@ class Operations:
             key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             model: The type of the value, as for `Value.json`.
             change: A regular function that receives the current value, and either modifies it or returns a
-                new one. It runs again after a conflict, so it should have no other side effects. If it
+                new one. It may run several times, so it should have no other side effects. If it
                 raises, nothing is written.
             default: The value to start from if the key does not exist. `change` receives a copy.
             ttl: Seconds after which the key is deleted. By default the key keeps its TTL or lease.

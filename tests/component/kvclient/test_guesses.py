@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import inspect
 import re
+import warnings
 from collections.abc import Iterator
 from contextlib import nullcontext
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -130,6 +132,18 @@ def test_truth_of_a_false_line_from_a_pipe_warns(client: kvclient.Client) -> Non
     with pytest.warns(RuntimeWarning, match="its value is false[.]"):
         assert client.get("piped")
     client.delete("piped")
+
+
+def test_timeout_that_looks_like_a_ttl_warns(client: kvclient.Client) -> None:
+    """In Django's cache, `timeout` is the TTL."""
+    for timeout in (300, timedelta(minutes=5)):
+        with pytest.warns(RuntimeWarning, match="ttl=300") as caught:
+            client.put("token", "x", timeout=timeout)
+        assert caught[0].filename == __file__
+    with warnings.catch_warnings(action="error"):
+        client.put("token", "x", timeout=300, ttl=60)
+        client.put("token", "x", timeout=30)
+    client.delete("token")
 
 
 def test_false_default_is_false_and_results_can_be_formatted(client: kvclient.Client) -> None:
