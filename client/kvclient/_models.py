@@ -10,7 +10,6 @@ Invariants:
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import json
 import math
@@ -171,7 +170,7 @@ def _loss(value: Any, read_back: Any, model: Any, text: str) -> str:
     if _secrets(before) - _secrets(after):
         return "a secret would become asterisks; add a field_serializer that returns get_secret_value()"
     if lost := _non_finite(before) - _non_finite(after):
-        return f'{min(lost)} would become null; declare a float, and set ser_json_inf_nan to "strings"'
+        return f"{min(lost)} would become null, because JSON has no such number; store a string or None"
     binary = [{part for part in parts if isinstance(part, bytes)} for parts in (before, after)]
     if binary[0] - binary[1] and binary[1] - binary[0]:
         return f"its bytes would change; {_BYTES_ADVICE}"
@@ -243,63 +242,30 @@ def changed(value: Any, model: Any, change: Any) -> Any:
     """Return the result of a function that either modifies `value` or returns a new one.
 
     Raises:
-        InvalidArgument: The function has returned something by accident, as `lambda cart: cart.pop()` does.
+        InvalidArgument: The function has returned something by accident, as `lambda cart: cart.pop()` does,
+            or it has returned a dict for a dict.
     """
     before = _contents(model, value)
     parts = list(_parts(value))[1:]
     returned = change(value)
     if returned is None or returned is value:
         return value
+    if isinstance(value, dict):
+        # A new dict cannot be told from the result of `lambda user: user.pop("draft", {})`.
+        if isinstance(returned, dict):
+            raise InvalidArgument(
+                "change: has returned a dict, but a dict must be modified in place; use its methods update, "
+                "pop or clear in a function that returns nothing"
+            )
+        if _contents(model, value) != before:
+            return value
     is_part = isinstance(returned, dict | list) and any(returned is part for part in parts)
-    is_modified = returned != value and _contents(model, value) != before
-    if is_part or is_modified or _returns_default(value, returned, change):
+    if is_part or (returned != value and _contents(model, value) != before):
         raise InvalidArgument(
             f"change: has modified the value or returned a part of it, and its result is a "
             f"{type(returned).__name__}; use a function that returns either nothing or the whole new value"
         )
     return returned
-
-
-class _Probe(dict[Any, Any]):
-    """A copy of a dict whose lookups mark a dict that they return as their default."""
-
-    def get(self, key: Any, default: Any = None) -> Any:
-        return super().get(key, _probe(default, _Default))
-
-    def pop(self, key: Any, *default: Any) -> Any:
-        return super().pop(key, *(_probe(each, _Default) for each in default))
-
-
-class _Default(_Probe):
-    """The default of a lookup in a `_Probe`."""
-
-
-def _probe(part: Any, kind: type[_Probe] = _Probe) -> Any:
-    if isinstance(part, dict):
-        return kind({key: _probe(inner) for key, inner in part.items()})
-    return [_probe(inner) for inner in part] if isinstance(part, list) else copy.deepcopy(part)
-
-
-def _returns_default(value: Any, returned: Any, change: Any) -> bool:
-    """Return True if a function has returned a lookup's default, as `lambda user: user.pop("x", {})` does.
-
-    A filter can return an equal dict, so the function runs once more, on a copy that marks such defaults.
-    """
-    if isinstance(value, dict) and isinstance(returned, dict) and value.keys() - returned.keys():
-        with suppress(Exception):  # The function may need a subclass of dict. Its first run has succeeded.
-            return isinstance(change(_probe(value)), _Default)
-    return False
-
-
-def replacement(key: bytes, stored: bytes, value: Any) -> Any:
-    """Return the document of a typed value that replaces `stored`, with the fields that its type lacks.
-
-    A stored value that the type cannot read is replaced as a whole. Raise ValueError as `Readings.document`.
-    """
-    readings = Readings()
-    with suppress(InvalidJson):
-        readings.decode(key, stored, type(value))
-    return readings.document(key, value, type(value))
 
 
 class _Reading:

@@ -85,14 +85,6 @@ class TypedReads:
             self._readings.forget(key)
 
 
-def replacement(stored: Value, value: Any) -> Any:
-    """Return what a conditional put of a typed value stores, so that it keeps the fields of a newer model."""
-    from kvclient import _models
-
-    with _refusing(stored.key):
-        return _models.replacement(stored.key, stored.value, value)
-
-
 @contextmanager
 def _refusing(key: bytes) -> Iterator[None]:
     try:

@@ -2,11 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import ItemsView, Iterable, Iterator, KeysView, Mapping
-from typing import cast, overload
+from collections.abc import ItemsView, Iterable, Iterator, KeysView, Mapping, ValuesView
+from typing import overload
 
 from kvclient._decoding import default_item
 from kvclient.types import KeyValue, StrOrBytes
+
+
+class _Keys(KeysView[bytes]):
+    def __reversed__(self) -> Iterator[bytes]:
+        return reversed(list(self))
+
+
+class _Items(ItemsView[bytes, KeyValue]):
+    def __reversed__(self) -> Iterator[tuple[bytes, KeyValue]]:
+        return reversed(list(self))
 
 
 class MirrorSnapshot(Mapping[StrOrBytes, KeyValue]):
@@ -45,6 +55,9 @@ class MirrorSnapshot(Mapping[StrOrBytes, KeyValue]):
     def __iter__(self) -> Iterator[bytes]:
         return iter(self._items)
 
+    def __reversed__(self) -> Iterator[bytes]:
+        return reversed(self._items)
+
     def __len__(self) -> int:
         return len(self._items)
 
@@ -57,7 +70,7 @@ class MirrorSnapshot(Mapping[StrOrBytes, KeyValue]):
         Returns:
             A view of the keys as bytes. Its `in` also accepts a str.
         """
-        return cast("KeysView[bytes]", super().keys())
+        return _Keys(self)
 
     def items(self) -> ItemsView[bytes, KeyValue]:
         """List the keys and values.
@@ -65,4 +78,12 @@ class MirrorSnapshot(Mapping[StrOrBytes, KeyValue]):
         Returns:
             A view of the pairs, whose keys are bytes.
         """
-        return cast("ItemsView[bytes, KeyValue]", super().items())
+        return _Items(self)
+
+    def values(self) -> ValuesView[KeyValue]:
+        """List the values.
+
+        Returns:
+            A view of the values, in the order of their keys.
+        """
+        return self._items.values()

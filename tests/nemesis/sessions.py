@@ -141,12 +141,15 @@ def _check_key(key: str, ops: list[Op], *, is_clock_wrong: bool) -> list[Failure
         failures.append(Failure("session", key, "a final write status never changes", f"{before}\n  {after}"))
     floor = ""
     """The value that the session has written or seen last."""
+    floor_since = 0
+    """The invocation of the operation that has last written or seen that value."""
     first_read: dict[str, Op] = {}
     for op in ops:
         if op.outcome is not Outcome.OK or op.op not in ("put", "get"):
             continue
         if op.op == "put":
             floor = op.value
+            floor_since = op.invoked
             continue
         write = puts.get(op.value) if op.found else None
         if op.found and write is None:
@@ -162,7 +165,7 @@ def _check_key(key: str, ops: list[Op], *, is_clock_wrong: bool) -> list[Failure
             is_concurrent = (
                 write is not None
                 and write.outcome is Outcome.UNKNOWN
-                and first_read[op.value].invoked > puts[floor].invoked
+                and first_read[op.value].invoked > floor_since
             )
             may_be_later = is_concurrent or is_clock_wrong
             if not _may_be_missed(op, puts[floor], statuses.get(floor), may_be_later=may_be_later):
@@ -171,6 +174,7 @@ def _check_key(key: str, ops: list[Op], *, is_clock_wrong: bool) -> list[Failure
                 failures.append(Failure("session", key, "read-your-writes and monotonic reads", message))
         elif write is not None:
             floor = op.value
+            floor_since = op.invoked
     return failures
 
 

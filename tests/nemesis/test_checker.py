@@ -398,6 +398,16 @@ def test_session_may_read_a_late_write_of_unknown_outcome_unless_it_has_overwrit
     assert script.rules() == ["read-your-writes and monotonic reads"] * was_seen
 
 
+def test_session_reads_may_not_alternate_between_a_late_write_and_its_successor() -> None:
+    script = Script()
+    script.op("session", "put", "k", "a", UNKNOWN)
+    script.op("session", "put", "k", "b", more={"operation_id": "b"})
+    for value in "aba":
+        script.op("session", "get", "k", value, found=True, more={"tentative": True})
+    script.op("session", "fate", "k", "b", revision=2, final=True, more={"state": str(WriteState.APPLIED)})
+    assert script.rules() == ["read-your-writes and monotonic reads"]
+
+
 # ---- the history file and the command ----
 
 

@@ -26,8 +26,8 @@ from kvclient._sync.context import ClientContext
 from kvclient._sync.put_leases import lease_id
 from kvclient._sync.transaction import OptimisticTransaction
 from kvclient._sync.txn import Txn
-from kvclient._typed_reads import TypedDocument, replacement
-from kvclient.errors import Conflict, DeadlineExceeded, KvError, QueueTimeout, SessionInvalid
+from kvclient._typed_reads import TypedDocument
+from kvclient.errors import Conflict, DeadlineExceeded, KvError, SessionInvalid
 from kvclient.types import (
     Consistency,
     ConsistencyLike,
@@ -50,7 +50,7 @@ def _warn_if_meant_as_ttl(timeout_s: float) -> None:
     if timeout_s > PLAUSIBLE_TIMEOUT_S_MAX:
         warnings.warn(
             f"timeout={timeout_s:g} limits how long put waits, and does not make the key expire. Pass "
-            f"ttl={timeout_s:g} for that, or keep_ttl=False if the key should have no TTL.",
+            f"ttl={timeout_s:g} for that. If you do mean the wait, pass keep_ttl=True or False.",
             RuntimeWarning,
             skip_file_prefixes=(os.path.dirname(_hints.__file__) + os.sep,),
         )
@@ -275,8 +275,8 @@ class Operations:
             consistency: "strong" returns when a majority has stored the write, and "eventual" as soon as one
                 replica has.
             if_revision: Write only if the key is at this revision, where 0 means that it must not exist. For
-                strong writes only. With a model or a dataclass, the client first reads the key, and keeps the
-                stored fields that the type does not know, as `update` does.
+                strong writes only. The put still replaces the whole value. To keep the fields of a newer
+                model, use `update`.
             acks: The number of replicas that must store an eventual write before it returns. The default is
                 1.
             timeout: Seconds for all attempts together. None uses the client's default. It is no TTL, so more
@@ -296,13 +296,6 @@ class Operations:
         """
         if timeout is not None and ttl is None and lease is None and keep_ttl is None:
             _warn_if_meant_as_ttl(requests.timeout_seconds(timeout))
-        if if_revision and types.is_typed(json) and not isinstance(json, types.Value | KeyValue):
-            deadline = self._context.deadline(timeout)
-            stored = self.get(key, consistency=Consistency.STRONG, timeout=timeout)
-            if stored is not None and stored.revision == if_revision:
-                json = replacement(stored, json)
-            if (timeout := deadline - time.monotonic()) <= 0:
-                raise QueueTimeout("the timeout expired before the put was sent", key=requests.key_bytes(key))
         call = requests.put_call(
             self._namespace.full_key(key),
             requests.content(value, json),
@@ -416,8 +409,8 @@ class Operations:
             key: 1 to 4,096 bytes. A str is encoded as UTF-8.
             model: The type of the value, as for `Value.json`.
             change: A regular function that receives the current value, and either modifies it or returns a
-                new one. It may run several times, so it should have no other side effects. If it
-                raises, nothing is written.
+                new one. A dict must be modified. The function runs again after a conflict, so it should
+                have no other side effects. If it raises, nothing is written.
             default: The value to start from if the key does not exist. `change` receives a copy.
             ttl: Seconds after which the key is deleted. By default the key keeps its TTL or lease.
             timeout: Seconds for all attempts together. None uses the client's default.
@@ -933,7 +926,8 @@ class Operations:
         Args:
             body: The function, which receives the transaction. It may run several times, so it should have no
                 other side effects. Its exception aborts the transaction and propagates, unless the run may
-                have read inconsistent values. The function then runs again.
+                have read inconsistent values. The function then runs again. If the client cannot check
+                that, as in an outage, it raises its own error with the function's as the context.
             timeout: Seconds for all runs together. None uses the client's default.
 
         Returns:

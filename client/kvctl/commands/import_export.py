@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import heapq
-import os
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing
 from functools import partial
@@ -79,11 +78,6 @@ def export(
             else:
                 target.write(encode_line(*item))
                 progress.advance_to(progress.number + 1)
-        if prefix and not progress.number and file != "-" and os.path.isfile(file) and os.path.getsize(file):
-            raise usage(
-                f"no key has the prefix '{prefix}', so {file} was not replaced by an empty file",
-                "check the prefix, or remove the file first",
-            )
     messages = [f"skipped {count_text(skipped, 'key')} of leases, locks or barriers"] if skipped else []
     if file != "-":
         return Result(

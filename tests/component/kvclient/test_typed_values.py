@@ -231,51 +231,22 @@ async def test_update_through_an_older_model_keeps_newer_fields(
     "change",
     [
         lambda user: user.pop("draft", {}),
-        lambda user: user.get("draft", {"title": ""}),
-        lambda user: user["posts"][0].pop("draft", {}),
+        lambda user: user.pop("draft", None) or {},
         lambda user: user.get("settings", {}).pop("draft", {}),
+        lambda user: user | {"name": "bob"},
     ],
 )
-async def test_update_does_not_store_the_default_of_a_lookup(kv: kvclient.AsyncClient, change: Any) -> None:
-    stored = {"name": "ada", "posts": [{}]}
-    await kv.put("k", json=stored)
-    with pytest.raises(InvalidArgument, match="returned a part"):
-        await kv.update("k", dict, change)
-    assert (await kv.get("k")).json() == stored
-
-
-@pytest.mark.parametrize(
-    "change", [lambda user: {}, lambda user: {name: 1 for name in user if name not in user.get("kept", user)}]
-)
-async def test_update_may_return_an_empty_dict(kv: kvclient.AsyncClient, change: Any) -> None:
+async def test_update_of_a_dict_refuses_a_returned_dict(kv: kvclient.AsyncClient, change: Any) -> None:
     await kv.put("k", json={"name": "ada"})
-    assert await kv.update("k", dict, change) == {}
+    with pytest.raises(InvalidArgument, match="modified in place"):
+        await kv.update("k", dict, change)
+    assert (await kv.get("k")).json() == {"name": "ada"}
 
 
-async def test_conditional_put_of_an_older_model_keeps_newer_fields_or_fails(
-    kv: kvclient.AsyncClient,
-) -> None:
-    await kv.put("cart", json=NEWER_CART)
-    found = await kv.get("cart")
-    cart = found.json(Cart)
-    with pytest.raises(InvalidArgument, match=r"'cart'.*email"):
-        await kv.put("cart", json=replace(cart, owner=Item("bob")), if_revision=found.revision)
-    cart.items.reverse()
-    await kv.put("cart", json=cart, if_revision=found.revision)
-    with pytest.raises(kvclient.CompareFailed):
-        await kv.put("cart", json=replace(cart, owner=Item("bob")), if_revision=found.revision)
-    assert (await kv.get("cart")).json() == {**NEWER_CART, "items": [JAM, TEA]}
-
-
-@pytest.mark.parametrize("stored", ["plain text", '{"title": "another model"}'])
-async def test_conditional_put_replaces_a_value_of_another_kind(
-    kv: kvclient.AsyncClient, stored: str
-) -> None:
-    written = await kv.put("k", stored)
-    with pytest.raises(InvalidArgument, match="Value is neither"):
-        await kv.put("k", json=await kv.get("k"), if_revision=written.revision)
-    await kv.put("k", json=Item("tea"), if_revision=written.revision)
-    assert (await kv.get("k")).json() == {"name": "tea", "count": 1}
+async def test_update_removes_a_field_of_a_dict_with_pop(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json={"name": "ada", "draft": "hello"})
+    for _ in range(2):
+        assert await kv.update("k", dict, lambda user: user.pop("draft", None)) == {"name": "ada"}
 
 
 async def test_update_fails_if_an_object_with_a_newer_field_is_replaced(kv: kvclient.AsyncClient) -> None:

@@ -45,17 +45,6 @@ def test_failed_export_keeps_existing_file(run: Run, cluster: AdminCluster, tmp_
     assert file.read_text() == "yesterday's\n"
 
 
-def test_export_of_a_mistyped_prefix_keeps_existing_file(
-    run: Run, cluster: AdminCluster, tmp_path: Path
-) -> None:
-    file = tmp_path / "users.jsonl"
-    run("put", "user/1", "v")
-    assert [run("export", prefix, str(file)).code for prefix in ("usr/", "usr/", "user/")] == [0, 0, 0]
-    result = run("export", "usr/", str(file))
-    assert (result.code, "no key has the prefix 'usr/'" in result.err) == (2, True)
-    assert "user/1" in file.read_text()
-
-
 class MalformedBackupStub:
     """A stub for a node whose only chunk has two keys but just one lease."""
 

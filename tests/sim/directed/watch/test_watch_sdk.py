@@ -209,6 +209,8 @@ async def test_copy_of_a_mirror_finds_the_same_keys_as_the_mirror(
             assert (view.get("f/b"), view.get("f/b", "0").json(), list(view)) == (None, 0, [b"f/a"])
         await kv.put("f/b", "2")
         await flags.wait_for(lambda: "f/b" in flags, wait_timeout=10)
+        views: Any = (flags.copy(), flags.keys(), flags.items(), flags.values())
+        assert [list(reversed(view)) for view in views] == [list(view)[::-1] for view in views]
     assert (len(snapshot), "f/b" in snapshot) == (1, False)
 
 
