@@ -129,7 +129,10 @@ class SimulatedWorker:
             self._due_while_hung += 1
         elif self._submitted:
             future, function, end = self._submitted.popleft()
-            self._loop._run_in_worker(future, end, function, ())
+            group = current_group()
+            # `recover` and `close` run several functions in one callback, and one of them may kill the node.
+            if group is None or not group.killed:
+                self._loop._run_in_worker(future, end, function, ())
 
 
 class SimulatedLoop(asyncio.BaseEventLoop):

@@ -194,6 +194,25 @@ def test_executor_one_thread_keeps_order_and_takes_time() -> None:
     assert run(main, 3) == (list(range(52)), True)
 
 
+@pytest.mark.parametrize("method", ["recover", "close"])
+def test_worker_runs_no_queued_function_after_one_has_killed_its_group(method: str) -> None:
+    """A process that dies within a sync must not make the WAL write that was queued behind it."""
+
+    async def main(loop: SimulatedLoop) -> list[str]:
+        seen: list[str] = []
+        group = loop.group("node")
+        worker = loop.worker()
+        worker.hang()
+        group.run(worker.submit, seen.append, "before")
+        group.run(worker.submit, group.kill)
+        group.run(worker.submit, seen.append, "after")
+        await asyncio.sleep(10)
+        group.run(getattr(worker, method))
+        return seen
+
+    assert run(main, 3) == ["before"]
+
+
 def test_killed_group_runs_nothing_more() -> None:
     """A kill is not a cancellation, so no `finally` block, timer or executor call runs afterwards."""
 
