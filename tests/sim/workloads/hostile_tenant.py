@@ -252,13 +252,18 @@ class HostileTenant:
             started=bystander.clock,
         )
         request = kv_pb2.PutRequest(key=key, value=bystander.value(), request=request_id)
+        shards = self._world.shards
         first = await bystander.call(request)
         await self._attacker.flood(shard)
         answer = await bystander.attempt(request)
         self._check_retry(request, first, answer)
         if isinstance(answer, SessionExpired):
             idle = int(answer.metadata["clock"]) - request_id.started
-            if idle < client_sessions.IDLE:
+            # A split evicts results too, if the seed has shrunk the size that the new shards inherit.
+            is_cut_by_split = (
+                self._world.shards != shards and rules.SPLIT_CLIENT_SESSIONS_SIZE_BYTES_MAX <= 8 * KIB
+            )
+            if idle < client_sessions.IDLE and not is_cut_by_split:
                 self._world.violate(
                     NOT_EVICTED, f"after {idle >> 16} ms, the retry of {request} got {answer}"
                 )

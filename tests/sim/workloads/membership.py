@@ -230,9 +230,15 @@ def unfinished_change(world: World) -> str:
         return "a split is in progress"
     if moved := [item.name for item in latest.members if item.address != world.network.addresses[item.name]]:
         return f"the map has old addresses of {moved}"
-    if moving := [number for number, shard in enumerate(latest.shards) if shard.HasField("next")]:
+    # A move to a node that has lost its disk waits for an operator (docs/protocols/members.md).
+    shards = {
+        number: shard
+        for number, shard in enumerate(latest.shards)
+        if not any(world.nodes[name].lost for name in shard.next.voters if name not in shard.now.voters)
+    }
+    if moving := [number for number, shard in shards.items() if shard.HasField("next")]:
         return f"shards {moving} are still moving: {latest.shards[moving[0]]}"
-    for number, shard in enumerate(latest.shards):
+    for number, shard in shards.items():
         wanted = list(replicas_of(shard))
         hosts = [sim.name for sim in world.live() if sim.node is not None and number in sim.node.replicas]
         if sorted(hosts) != sorted(name for name in wanted if not world.nodes[name].lost):

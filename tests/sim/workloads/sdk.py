@@ -228,7 +228,8 @@ class SdkWorkload:
                 return
             token = page.next_page_token
             for item in page.items:
-                if item.key <= last or item.key not in open_reads:
+                # Other workloads may have keys with the same prefix.
+                if item.key <= last or not item.key.startswith(prefix):
                     self.world.violate(
                         "a range is in order, each key once", f"{client.name}: {item.key!r} after {last!r}"
                     )
