@@ -408,8 +408,10 @@ class SimNode:
                     # The node may still relay another node's response. For a transaction, the last entry is
                     # the anchor's.
                     served = part.served[-1] if kind == "TxnResponse" else part.served
-                    # A failed comparison without a branch is a read of committed rows, like a get.
-                    is_read = kind == "TxnResponse" and not part.succeeded and not part.results
+                    # A transaction that has written nothing is a read of committed rows, like a get.
+                    is_read = kind == "TxnResponse" and all(
+                        result.WhichOneof("result") in ("get", "range") for result in part.results
+                    )
                     if served.node == self.name and not is_read:
                         self.world.violate(
                             "nothing is acknowledged after a fatal error", f"{self.name} answered {part}"
