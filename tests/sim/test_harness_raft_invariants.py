@@ -317,3 +317,32 @@ async def test_disk_that_is_lost_after_its_acknowledgement_counts_for_the_commit
     worker.recover()
     await put
     assert not cluster.violations
+
+
+@pytest.mark.parametrize(
+    ("operations", "fails", "passes"),
+    [
+        (["put"], "before the request", False),
+        (["delete"], "before the request", False),
+        (["increment"], "before the request", False),
+        (["get", "put"], "before the request", False),
+        (["get", "range"], "before the request", True),
+        ([], "before the request", True),
+        (["put"], "during the request", True),
+    ],
+)
+@on_simulated_cluster()
+async def test_failed_node_may_answer_a_new_transaction_only_if_it_writes_nothing(
+    cluster: SimulatedCluster, kv: AsyncClient, operations: list[str], fails: str, passes: bool
+) -> None:
+    results: list[Any] = [{operation: {}} for operation in operations]
+    response = kv_pb2.TxnResponse(results=results, served=[kv_pb2.Served(node="n1")])
+    machine = cluster.nodes["n1"]
+    machine.failed = fails == "before the request"
+    check = machine.watch_request(kv_pb2.TxnRequest())
+    machine.failed = True
+    check(response)
+    machine.failed = False
+    rules = [violation.rule for violation in cluster.violations]
+    cluster.violations.clear()
+    assert rules == ([] if passes else ["nothing is acknowledged after a fatal error"])
