@@ -243,7 +243,7 @@ def changed(value: Any, model: Any, change: Any) -> Any:
 
     Raises:
         InvalidArgument: The function has returned something by accident, as `lambda cart: cart.pop()` does,
-            or it has returned a dict for a dict.
+            or it has returned another value for a dict.
     """
     before = _contents(model, value)
     parts = list(_parts(value))[1:]
@@ -251,14 +251,11 @@ def changed(value: Any, model: Any, change: Any) -> Any:
     if returned is None or returned is value:
         return value
     if isinstance(value, dict):
-        # A new dict cannot be told from the result of `lambda user: user.pop("draft", {})`.
-        if isinstance(returned, dict):
-            raise InvalidArgument(
-                "change: has returned a dict, but a dict must be modified in place; use its methods update, "
-                "pop or clear in a function that returns nothing"
-            )
-        if _contents(model, value) != before:
-            return value
+        # The methods of a dict return anything, so a new value cannot be told from the result of `pop`.
+        raise InvalidArgument(
+            f"change: has returned a value of type {type(returned).__name__}, but a dict must be modified in "
+            "place; call its methods, such as pop or setdefault, in a def that returns nothing"
+        )
     is_part = isinstance(returned, dict | list) and any(returned is part for part in parts)
     if is_part or (returned != value and _contents(model, value) != before):
         raise InvalidArgument(
@@ -418,7 +415,11 @@ class Readings:
             gone = [part for part in source.objects if type(part) in as_dicts and id(part) not in objects]
             lost += [name for part in gone for name in source.unknown.get(id(part), ())]
         lost += _attach(value, document, {number: unknown[number] for number in unknown if number in objects})
-        if own and isinstance(document, dict) and id(value) not in unknown.keys() & objects.keys():
+        if own and isinstance(value, dict) and isinstance(document, dict):
+            # A TypedDict holds its unknown fields as ordinary keys, but pydantic does not write them.
+            lost += [name for name in source.of_root if name not in value]
+            document |= {name: _dump(Any, value[name]) for name in source.of_root if name in value}
+        elif own and isinstance(document, dict) and id(value) not in unknown.keys() & objects.keys():
             _add(document, value, source.of_root)  # The value is a copy, or another object for the same key.
         if not lost and (completed := json.dumps(document)) != plain:
             # A validator may still read a field that the model does not write, such as one that it migrates.
@@ -430,9 +431,9 @@ class Readings:
         return document
 
     def check_replacement(self, key: bytes, value: Any, stored: bytes) -> None:
-        """Raise ValueError if a value of another type than was read would drop an unknown field."""
+        """Raise ValueError if a plain value, or one of another type than was read, drops an unknown field."""
         own = self._by_key.get(key, ())
-        if any(type(reading.value) is type(value) for reading in own):
+        if any(reading.objects and type(reading.value) is type(value) for reading in own):
             return
         names = [
             name

@@ -200,8 +200,9 @@ def test_translations_of_redis_calls_run(client: kvclient.Client) -> None:
     calls = [call for cell in cells for call in re.findall(r"`(.*?)`", cell)]
     assert len(calls) > 25
     names = {"key": "k", "keys": ["k"], "items": {"k": "1"}, "document": {}, "name": "n", "body": id}
+    exec(table.split("```python")[1].split("```")[0], names)
     kv = client.namespace("translation/")
     for call in calls:
-        kv.put("k", "{}" if "update" in call else "1")
+        kv.put("k", '{"name": "Bob"}' if "update" in call else "1")
         with pytest.raises(errors.CompareFailed) if "if_revision" in call else nullcontext():
             eval(call, {"kv": kv, "kvclient": kvclient, **names})

@@ -13,10 +13,19 @@ import uuid
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, TypedDict
 
 import pytest
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, SecretStr, computed_field, model_validator
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    ConfigDict,
+    Field,
+    SecretStr,
+    computed_field,
+    model_validator,
+    with_config,
+)
 from pydantic.alias_generators import to_camel
 
 import kvclient
@@ -227,26 +236,81 @@ async def test_update_through_an_older_model_keeps_newer_fields(
     assert (await kv.get("cart")).json() == {**NEWER_CART, **expected}
 
 
+@pytest.mark.parametrize("model", [dict, Any])
 @pytest.mark.parametrize(
     "change",
     [
         lambda user: user.pop("draft", {}),
-        lambda user: user.pop("draft", None) or {},
-        lambda user: user.get("settings", {}).pop("draft", {}),
+        lambda user: user.pop("draft", 0),
+        lambda user: user.pop("name"),
+        lambda user: user.setdefault("name", "bob"),
+        lambda user: user.setdefault("theme", "dark"),
         lambda user: user | {"name": "bob"},
+        lambda user: Item(user.pop("name")),
     ],
 )
-async def test_update_of_a_dict_refuses_a_returned_dict(kv: kvclient.AsyncClient, change: Any) -> None:
+async def test_update_of_a_dict_refuses_a_result(kv: kvclient.AsyncClient, model: Any, change: Any) -> None:
     await kv.put("k", json={"name": "ada"})
     with pytest.raises(InvalidArgument, match="modified in place"):
-        await kv.update("k", dict, change)
+        await kv.update("k", model, change)
     assert (await kv.get("k")).json() == {"name": "ada"}
 
 
-async def test_update_removes_a_field_of_a_dict_with_pop(kv: kvclient.AsyncClient) -> None:
-    await kv.put("k", json={"name": "ada", "draft": "hello"})
+@pytest.mark.parametrize("returns_it", [False, True])
+async def test_update_removes_a_field_of_a_dict(kv: kvclient.AsyncClient, returns_it: bool) -> None:
+    def remove_draft(user: dict[str, Any]) -> dict[str, Any] | None:
+        user.pop("draft", None)
+        return user if returns_it else None
+
+    await kv.put("k", json={"name": "ada", "draft": {"text": "hello"}})
     for _ in range(2):
-        assert await kv.update("k", dict, lambda user: user.pop("draft", None)) == {"name": "ada"}
+        await kv.update("k", dict, remove_draft)
+        assert (await kv.get("k")).json() == {"name": "ada"}
+
+
+@with_config(alias_generator=to_camel)
+class Contact(TypedDict):
+    full_name: str
+
+
+class Product(TypedDict):
+    name: str
+
+
+@with_config(extra="allow")
+class OpenProduct(TypedDict):
+    name: str
+
+
+async def test_update_writes_the_present_values_of_a_typed_dicts_newer_fields(
+    kv: kvclient.AsyncClient,
+) -> None:
+    def visit(contact: Any) -> None:
+        contact["visits"] += 1
+
+    await kv.put("k", json={"fullName": "ada", "visits": 5, "city": "Oslo"})
+    await kv.update("k", Contact, visit)
+    with pytest.raises(InvalidArgument, match="could lose the stored field visits"):
+        await kv.update("k", Contact, lambda contact: contact.__delitem__("visits"))
+    assert (await kv.get("k")).json() == {"fullName": "ada", "visits": 6, "city": "Oslo"}
+
+
+async def test_transaction_does_not_drop_the_newer_fields_of_a_typed_dict(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json=TEA)
+    async with kv.transaction() as t:
+        product = (await t.get("k")).json(Product)
+        with pytest.raises(InvalidArgument, match="could lose the stored field count"):
+            t.put("k", json=Product(name="oil"))
+        t.put("k", json=product | {"name": "oil"})
+    assert (await kv.get("k")).json() == {**TEA, "name": "oil"}
+
+
+async def test_nested_typed_dict_keeps_newer_fields_only_if_it_allows_them(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json=[TEA, JAM])
+    with pytest.raises(InvalidArgument, match="could lose the stored field count"):
+        await kv.update("k", list[Product], list.reverse)
+    await kv.update("k", list[OpenProduct], list.reverse)
+    assert (await kv.get("k")).json() == [JAM, TEA]
 
 
 async def test_update_fails_if_an_object_with_a_newer_field_is_replaced(kv: kvclient.AsyncClient) -> None:
