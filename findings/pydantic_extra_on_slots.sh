@@ -3,7 +3,7 @@
 #
 # One expects an instance without the extra field, or a ValidationError. Seen for the document {"name": "tea", "price": 3}:
 #     a dataclass without slots     Plain(name='tea')
-#     a dataclass with slots        AttributeError: 'Slotted' object has no attribute 'price'
+#     a dataclass with slots        AttributeError: 'Slotted' object has no attribute 'price' and no __dict__ for ...
 # `except ValidationError` does not catch it, and it occurs only when a document has an unknown field.
 set -euo pipefail
 folder=$(mktemp -d)
@@ -26,4 +26,5 @@ PYTHON
 )
 echo "$seen"
 [ "$seen" = "Plain(name='tea')
-AttributeError: 'Slotted' object has no attribute 'price'" ] || { echo "pydantic behaves differently now: this finding is over" >&2; exit 1; }
+AttributeError: 'Slotted' object has no attribute 'price' and no __dict__ for setting new attributes" ] ||
+    { echo "pydantic behaves differently now: this finding is over" >&2; exit 1; }
