@@ -13,6 +13,8 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 CANCEL = cluster_pb2.ChangeMembersRequest(cancel_split=True)
+REPEATS_MAX = 15
+"""How often the operator repeats its request in the healed cluster. Each time, a new map ends the drain."""
 AIMED_FAULTS_MAX = 3
 
 
@@ -50,6 +52,7 @@ class Splits:
             return
         await self._task
         faults_left = self._rng.randint(0, AIMED_FAULTS_MAX)
+        repeats_left = REPEATS_MAX
         until = world.loop.now + (2 + faults_left) * within
         while world.shards < self._targets[-1] and not world.violations:
             if self._is_impossible():
@@ -63,7 +66,8 @@ class Splits:
             elif faults_left:
                 faults_left -= 1
                 await self._disturb()
-            else:
+            elif repeats_left or not self._is_running():
+                repeats_left = max(0, repeats_left - 1)
                 await self._ask()
             await world.sleep(0.3)
 
