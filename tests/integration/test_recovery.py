@@ -449,7 +449,7 @@ def test_unchecked_keys_wait_for_the_operator_and_an_atomic_plan_waits_with_them
 
 @pytest.mark.parametrize("is_split", [False, True])
 def test_deletions_are_known_although_the_leader_has_been_restarted(
-    command: Run, monkeypatch: pytest.MonkeyPatch, is_split: bool
+    run: Run, command: Run, monkeypatch: pytest.MonkeyPatch, is_split: bool
 ) -> None:
     with start_cluster(3, shards=1) as cluster, harness.connect_sync(cluster) as kv:
         monkeypatch.setenv("KVCTL_ENDPOINTS", ",".join(cluster.endpoints))
@@ -461,7 +461,8 @@ def test_deletions_are_known_although_the_leader_has_been_restarted(
         cluster.stop("n1")
         cluster.start("n1")
         cluster.wait_caught_up("n1")
-        command("transfer-leader 0 n1")
+        # The leader cannot call n1 until its reconnect backoff of up to 0.3 s has ended.
+        harness.until(lambda: run("transfer-leader", "0", "n1").code == 0, what="n1 leading shard 0")
         replay = Deletions._replay
         replays = []
         monkeypatch.setattr(Deletions, "_replay", lambda *cuts: replays.append(cuts) or replay(*cuts))

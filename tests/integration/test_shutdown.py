@@ -26,7 +26,7 @@ from tests.integration.forwarded_load import ForwardedIncrements
 from tests.integration.launcher import node_command
 from tests.integration.peers import RelayStream, peer_header, relay_call
 from tests.support import downtime, harness
-from tests.support.cluster import start_cluster
+from tests.support.cluster import STABLE_LEADERS, start_cluster
 from tests.wire import frames as h2
 
 VICTIM = "n2"
@@ -34,6 +34,11 @@ OTHER = "n3"
 WATCHERS = 10
 SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
+VICTIM_LEADS = {
+    "election.rebalance_after_ms": 500,
+    **{name: value for name, value in STABLE_LEADERS.items() if ".degraded_" in name},
+}
+"""Settings under which `VICTIM` gets its shards back, even if a busy machine slows it down."""
 
 
 @asynccontextmanager
@@ -112,7 +117,7 @@ async def test_node_stops_under_load_with_open_streams_and_stalled_clients(peers
     accepted would be unknown.
     """
     writers = {"put": 64} if peers == "frozen" else {"put": 64, "eventual": 2}
-    with start_cluster(settings={"election.rebalance_after_ms": 500}) as cluster:
+    with start_cluster(settings=VICTIM_LEADS) as cluster:
         async with (
             victim(cluster) as daemon,
             harness.connect(cluster, timeout_s=60) as client,
@@ -155,7 +160,7 @@ async def test_stopping_node_answers_every_relayed_write_that_it_has_started() -
     The test's own relay stream shows that the node ends such a stream with OK, which tells a peer that the
     calls without a result have had no effect.
     """
-    with start_cluster(settings={"election.rebalance_after_ms": 500}) as cluster:
+    with start_cluster(settings=VICTIM_LEADS) as cluster:
         async with (
             victim(cluster) as daemon,
             harness.connect_node(cluster.node(OTHER).address) as entry,
