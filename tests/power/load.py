@@ -30,6 +30,7 @@ class Load:
         self.acknowledged: Counter[str] = Counter()
         self.acknowledged_bytes = 0
         self.rejected_for_space = 0
+        self.value_sizes_bytes: tuple[int, ...] = VALUE_SIZES_BYTES
         self._numbers = itertools.count()
         self._allowed: dict[bytes, set[bytes | None]] = {}
         """The last acknowledged value of each key, and a later one that may exist. None means absent."""
@@ -61,7 +62,7 @@ class Load:
     async def write(self, client: kvclient.AsyncClient, kind: str) -> None:
         """Make and record one write. A strong write creates, overwrites or deletes a key."""
         keys = [b"%b/%d" % (kind.encode(), next(self._numbers))]
-        value: bytes | None = random.randbytes(random.choice(VALUE_SIZES_BYTES))
+        value: bytes | None = random.randbytes(random.choice(self.value_sizes_bytes))
         if kind == "increment":
             keys = []
         elif kind == "transaction":

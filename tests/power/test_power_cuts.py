@@ -16,7 +16,7 @@ import pytest
 from kvapi.v1 import cluster_pb2
 from kvctl.playground.cluster import PlaygroundError
 from tests.power.disk import FILE_SYSTEMS
-from tests.power.load import KINDS, LostWrites
+from tests.power.load import KINDS, VALUE_SIZES_BYTES, LostWrites
 from tests.power.rack import Rack, powered_rack
 from tests.support import harness, splitting
 
@@ -25,6 +25,9 @@ CYCLE_FLUSHES = 40
 """About this many flushes of the disk's cache span a segment roll, a flush of the store and a truncation."""
 SPLIT_FLUSHES = {"copy": 10, "handover": 15, "commit": 6, "switch": 6}
 """For each step of a split, the power fails within this many flushes after a node has logged it."""
+SPLIT_VALUE_SIZES_BYTES = VALUE_SIZES_BYTES[:3]
+"""The writes during a split are small. If they saturate a slow disk, each flush takes seconds, and the split
+needs minutes and several handovers."""
 NODE_WITHOUT_SYNCS = """
 import os, runpy
 os.fsync = os.fdatasync = lambda descriptor: None
@@ -128,7 +131,9 @@ async def cut_during_split(rack: Rack, shards: int, step: str) -> None:
         schedule_failure(rack, SPLIT_FLUSHES[step])
 
     async with rack.writing_until_cut():
+        rack.load.value_sizes_bytes = VALUE_SIZES_BYTES
         await rack.load.progress(*KINDS, writes=10)
+        rack.load.value_sizes_bytes = SPLIT_VALUE_SIZES_BYTES
         await asyncio.to_thread(splitting.start_split, rack.cluster, shards)
         await asyncio.to_thread(fail_at_step)
         await rack.power_failure()
