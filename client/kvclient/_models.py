@@ -14,10 +14,10 @@ import dataclasses
 import json
 import math
 from collections import Counter, deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
-from itertools import product
+from itertools import chain, product
 from typing import Any, get_origin
 
 from kvclient.errors import InvalidArgument, InvalidJson
@@ -110,12 +110,12 @@ def decode(key: bytes, value: bytes, model: Any) -> Any:
 def document_of(value: Any, model: Any) -> Any:
     """Return a typed value as a JSON document. Raise ValueError if `model` could not read that back."""
     document = _serialize(value, model)
-    _check_excluded(value, model, document)
+    _check_unwritten(value, model, document)
     return document
 
 
 def _serialize(value: Any, model: Any) -> Any:
-    """Do the same as `document_of`, but accept that excluded fields are missing."""
+    """Do the same as `document_of`, but accept that excluded fields and undeclared keys are missing."""
     kind = get_origin(model) or model
     if isinstance(kind, type) and _is_model(kind) and not isinstance(value, kind):
         raise ValueError(f"it is not a valid {_name(model)}, but a {type(value).__name__}")
@@ -133,19 +133,61 @@ def _serialize(value: Any, model: Any) -> Any:
     return document
 
 
-def _check_excluded(value: Any, model: Any, document: Any) -> None:
-    """Raise ValueError if the document lacks the value of a field that has `exclude=True`."""
-    if given := _excluded_values(value):
-        read_back = _excluded_values(_validate(model, json.dumps(document)))
-        if lost := [name for name, content in given if (name, content) not in read_back]:
-            raise ValueError(
-                f"the field {lost[0]} has exclude=True, so its value would be lost; remove that option to "
-                "store the field, or make it a private attribute"
-            )
+def _check_unwritten(value: Any, model: Any, document: Any) -> None:
+    """Raise ValueError if the document lacks an excluded field's value, or an undeclared key of a TypedDict."""
+    given = _excluded_values(value, model)
+    if not given and not _schemas(model, "typed-dict"):
+        return
+    read_back = _validate(model, json.dumps(document))
+    kept = _excluded_values(read_back, model)
+    if lost := [name for name, content in given if (name, content) not in kept]:
+        raise ValueError(
+            f"the field {lost[0]} has exclude=True, so its value would be lost; remove that option to "
+            "store the field, or make it a private attribute"
+        )
+    if isinstance(value, dict) and isinstance(read_back, dict) and isinstance(document, dict):
+        # A transaction writes the unknown keys of the outermost TypedDict back, although no read returns them.
+        read_back = {name: value[name] for name in value if name in document} | read_back
+    missing = _key_counts(value) - _key_counts(read_back)
+    for part, schema in product(_dicts(value) if missing else (), _schemas(model, "typed-dict")):
+        fields = schema["fields"]
+        if all(name in part for name, field in fields.items() if field.get("required")):
+            written = [name for name, field in fields.items() if not field.get("serialization_exclude")]
+            if lost := [name for name in part if name in missing and name not in written]:
+                raise ValueError(
+                    f"the key {lost[0]} would be lost, because its TypedDict does not write it; declare the "
+                    'key, or give the TypedDict pydantic\'s extra="allow"'
+                )
 
 
-def _excluded_values(value: Any) -> list[tuple[str, Any]]:
-    return [(name, getattr(part, name, None)) for part in _parts(value) for name in _excluded_names(part)]
+@lru_cache(maxsize=2_048)
+def _schemas(model: Any, kind: str) -> list[dict[str, Any]]:
+    """Return the parts of a model's pydantic-core schema that have this `type`."""
+    return [part for part in _dicts(_adapter(model).core_schema) if part.get("type") == kind]
+
+
+def _dicts(value: Any) -> list[dict[Any, Any]]:
+    return [part for part in _parts(value) if isinstance(part, dict)]
+
+
+def _key_counts(value: Any) -> Counter[Any]:
+    return Counter(key for part in _dicts(value) for key in part)
+
+
+def _excluded_values(value: Any, model: Any) -> list[tuple[str, Any]]:
+    # Only the schema knows the excluded fields of a standard dataclass.
+    of_dataclasses = [
+        (schema["dataclass_name"], field["name"])
+        for schema in _schemas(model, "dataclass-args")
+        for field in schema["fields"]
+        if field.get("serialization_exclude")
+    ]
+    return [
+        (name, getattr(part, name, None))
+        for part in _parts(value)
+        for name in _excluded_names(part)
+        or [name for owner, name in of_dataclasses if owner == type(part).__name__]
+    ]
 
 
 def _excluded_names(instance: Any) -> list[str]:
@@ -230,6 +272,7 @@ def _parts(value: Any) -> Iterator[Any]:
     inner: Any = ()
     if is_typed(value):
         inner = [getattr(value, name, None) for name in _members(type(value))]
+        inner += (getattr(value, "__pydantic_extra__", None) or {}).values()
     elif isinstance(value, dict):
         inner = value.values()
     elif isinstance(value, _COLLECTIONS):
@@ -368,6 +411,44 @@ def _lost_names(stored: Any, written: Any, flagged: set[Any]) -> list[str]:
     return list(dict.fromkeys(lost))
 
 
+def omitted_names(value: Any, stored: bytes) -> list[str]:
+    """Return the stored fields that the typed objects in `value` would omit if they were read from there."""
+    try:
+        document = json.loads(stored)
+    except ValueError:
+        return []
+    return list(_omitted([value], [document]))
+
+
+def _omitted(new: list[Any], stored: list[Any]) -> Iterator[str]:
+    """Do the same for the parts of two documents that have one path. List elements may have moved."""
+    if models := dict.fromkeys(type(part) for part in new if is_typed(part)):
+        for part in stored:
+            yield from min(_omissions(models, part), key=len, default=())
+    if elements := [element for part in new if isinstance(part, list | tuple) for element in part]:
+        yield from _omitted(elements, [each for part in stored if isinstance(part, list) for each in part])
+    new_members, stored_members = _by_name(new), _by_name(stored)
+    for name in [name for name in new_members if name in stored_members]:
+        yield from _omitted(new_members.pop(name), stored_members.pop(name))
+    if new_members and stored_members:  # These may have been renamed.
+        yield from _omitted([*chain(*new_members.values())], [*chain(*stored_members.values())])
+
+
+def _omissions(models: Iterable[Any], stored: Any) -> Iterator[list[str]]:
+    """For each model that can read a document, yield the names that it would not write back."""
+    text = json.dumps(stored)
+    for model in models:
+        with suppress(pydantic.ValidationError):
+            yield _lost_names(stored, _dump(model, _validate(model, text)), _unknown_names(model, text))
+
+
+def _by_name(parts: list[Any]) -> dict[str, list[Any]]:
+    members: dict[str, list[Any]] = {}
+    for name, member in chain(*(part.items() for part in parts if isinstance(part, dict))):
+        members.setdefault(str(name), []).append(member)
+    return members
+
+
 class Readings:
     """The typed values that one transaction has read. It writes them back with their unknown fields."""
 
@@ -427,7 +508,7 @@ class Readings:
             lost = [*source.of_root] if own and meanings[0] != meanings[1] else []
         if lost:
             raise _could_lose(lost[0])
-        _check_excluded(value, model, document)
+        _check_unwritten(value, model, document)
         return document
 
     def check_replacement(self, key: bytes, value: Any, stored: bytes) -> None:

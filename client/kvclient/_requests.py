@@ -411,6 +411,13 @@ def value_bytes(value: StrOrBytes) -> bytes:
     return raw
 
 
+class TypedText(str):
+    """The JSON text of a document that is or contains a typed value."""
+
+    __slots__ = ("document",)
+    document: Any
+
+
 def content(value: StrOrBytes, document: Any) -> StrOrBytes:
     """Return `value`, or `document` encoded as JSON. Exactly one of them must be `MISSING`."""
     if document is MISSING:
@@ -420,10 +427,19 @@ def content(value: StrOrBytes, document: Any) -> StrOrBytes:
     if value is not MISSING:
         raise invalid("value", "cannot be given together with json=")
     try:
-        return _JSON_ENCODER.encode(document)
+        return _encode(document)
     except (TypeError, ValueError, RecursionError) as error:
         problem = error.message if isinstance(error, InvalidArgument) else error
         raise invalid("json", f"cannot be encoded as JSON: {problem}") from None
+
+
+def _encode(document: Any) -> str:
+    try:
+        return _PLAIN_ENCODER.encode(document)
+    except TypeError:
+        text = TypedText(_TYPED_ENCODER.encode(document))
+        text.document = document
+        return text
 
 
 def _typed_document(value: object) -> Any:
@@ -434,7 +450,8 @@ def _typed_document(value: object) -> Any:
     return _models.document_of(value, type(value))
 
 
-_JSON_ENCODER = json.JSONEncoder(
+_PLAIN_ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+_TYPED_ENCODER = json.JSONEncoder(
     ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_typed_document
 )
 

@@ -10,7 +10,7 @@ Example:
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NoReturn
 
@@ -18,6 +18,7 @@ from kvclient import _hints
 from kvclient._lease_requests import LeaseHandle, keep_ttl_of, lease_number, ttl_ms
 from kvclient._requests import (
     MISSING,
+    TypedText,
     as_bytes,
     content,
     increment_request,
@@ -177,6 +178,7 @@ class Put:
     lease: LeaseHandle | int
     sequential: bool
     keep_ttl: bool
+    _typed: TypedText | None = field(repr=False, compare=False)
 
     def __init__(
         self,
@@ -189,7 +191,9 @@ class Put:
         keep_ttl: bool | None = None,
         sequential: bool = False,
     ) -> None:
-        _set(self, key=key_bytes(key), value=value_bytes(content(value, json)))
+        raw = key_bytes(key)
+        text = content(value, json)
+        _set(self, key=raw, value=value_bytes(text), _typed=text if isinstance(text, TypedText) else None)
         _set(self, ttl_ms=ttl_ms(ttl), sequential=bool(sequential))
         _set(self, lease=lease if isinstance(lease, LeaseHandle) else lease_number(lease))
         _set(self, keep_ttl=keep_ttl_of(keep_ttl, False))

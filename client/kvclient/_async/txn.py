@@ -7,6 +7,7 @@ from typing import Any
 
 from kvclient import _hints
 from kvclient._async.put_leases import set_lease_ids
+from kvclient._async.replacements import ExecuteMany, Replacement, check_replacement, check_replacements
 from kvclient._decoding import txn_result_from
 from kvclient._lease_requests import LeaseHandle
 from kvclient._namespace import Namespace
@@ -34,8 +35,11 @@ class AsyncTxn:
         execute: Callable[[Call, Duration | None], Awaitable[Any]],
         namespace: Namespace,
         reservation_id: bytes = b"",
+        execute_many: ExecuteMany | None = None,
     ) -> None:
         self._execute = execute
+        self._execute_many = execute_many
+        """Reads the values that typed puts replace. It is None if the caller has checked those itself."""
         self._namespace = namespace
         self._reservation_id = reservation_id
         self._compares: list[Compare] = []
@@ -102,7 +106,9 @@ class AsyncTxn:
             OutcomeUnknown: The transaction may or may not have committed.
             LeaseExpired: The lease of a `Put` has expired or was revoked. A lease object is checked in both
                 branches.
-            InvalidArgument: The transaction is too large, writes a key twice, or was already committed.
+            InvalidArgument: The transaction is too large, writes a key twice, or was already committed. Or it
+                compares a key's revision or value with `==`, and its `then` branch puts a typed value that
+                would drop a field of that key, as described for the client's `put`.
         """
         if self._is_used:
             raise invalid("txn", "commit() was already called; build a new transaction")
@@ -113,6 +119,8 @@ class AsyncTxn:
             self._reservation_id,
         )
         self._is_used = True
+        if self._execute_many is not None and (replacements := self._replacements()):
+            timeout = await check_replacements(self._execute_many, self._namespace, replacements, timeout)
         encoded = (*call.request.then, *call.request.otherwise)
         leased = [
             (message.put, operation.lease)
@@ -125,3 +133,15 @@ class AsyncTxn:
         taken = self._then if response.succeeded else self._otherwise
         keys = [getattr(operation, "key", b"") for operation in taken]
         return txn_result_from(response, keys, self._namespace.prefix)
+
+    def _replacements(self) -> list[Replacement]:
+        """Return the typed puts that replace a compared revision. Check those of a compared value at once."""
+        typed = {put.key: put._typed for put in self._then if isinstance(put, Put) and put._typed}
+        replacements = []
+        for compare in self._compares if typed else ():
+            if compare.operator == "==" and (text := typed.get(compare.key)):
+                if isinstance(compare.operand, bytes):
+                    check_replacement(compare.key, compare.operand, text)
+                elif compare.subject == "revision" and compare.operand:
+                    replacements.append(Replacement(compare.key, compare.operand, text))
+        return replacements

@@ -29,7 +29,7 @@ from pydantic import (
 from pydantic.alias_generators import to_camel
 
 import kvclient
-from kvclient import Get, InvalidArgument, InvalidJson, Put
+from kvclient import CompareFailed, Get, InvalidArgument, InvalidJson, Key, Put
 
 
 @dataclass
@@ -134,8 +134,24 @@ class Login(BaseModel):
     password_hash: str = Field("", exclude=True)
 
 
-class Measurement(BaseModel):
+class Measurement(BaseModel, extra="allow"):
     details: dict[str, Any]
+
+
+@dataclass
+class PlainLogin:
+    password_hash: Annotated[str, Field(exclude=True)] = ""
+
+
+class Product(TypedDict):
+    name: str
+
+
+@dataclass
+class Shelf:
+    price: int
+    products: list[Product]
+    labels: Annotated[dict[str, str], AfterValidator(lambda old: {name.lower(): old[name] for name in old})]
 
 
 async def test_update_does_not_drop_an_excluded_field_that_it_has_set(kv: kvclient.AsyncClient) -> None:
@@ -180,6 +196,9 @@ async def test_update_does_not_count_under_a_key_that_becomes_a_string(kv: kvcli
         (Tally(counts={7: 1}), "key 7 would become a string"),
         (Login(password_hash="hunter2"), "password_hash has exclude=True"),
         (Measurement(details={"limit": math.inf}), "inf would become null"),
+        (Measurement(details={}, limit=math.inf), "inf would become null"),
+        (PlainLogin("hunter2"), "password_hash has exclude=True"),
+        (Shelf(1, [{"name": "tea", "price": 3}], {}), "key price would be lost"),
         (Price(cents=3), "a validator changes it at each read"),
     ],
 )
@@ -273,10 +292,6 @@ class Contact(TypedDict):
     full_name: str
 
 
-class Product(TypedDict):
-    name: str
-
-
 @with_config(extra="allow")
 class OpenProduct(TypedDict):
     name: str
@@ -293,6 +308,30 @@ async def test_update_writes_the_present_values_of_a_typed_dicts_newer_fields(
     with pytest.raises(InvalidArgument, match="could lose the stored field visits"):
         await kv.update("k", Contact, lambda contact: contact.__delitem__("visits"))
     assert (await kv.get("k")).json() == {"fullName": "ada", "visits": 6, "city": "Oslo"}
+
+
+@pytest.mark.parametrize(
+    ("model", "stored", "change"),
+    [
+        (Product, TEA, lambda product: product.update(colour="red")),
+        (list[Product], [{"name": "tea"}], lambda products: products[0].update(colour="red")),
+        (dict[str, Product], {}, lambda products: products.update(colour={"name": "tea", "colour": "red"})),
+    ],
+)
+async def test_update_refuses_a_key_that_a_typed_dict_does_not_declare(
+    kv: kvclient.AsyncClient, model: Any, stored: Any, change: Any
+) -> None:
+    await kv.put("k", json=stored)
+    with pytest.raises(InvalidArgument, match="key colour would be lost"):
+        await kv.update("k", model, change)
+    assert (await kv.get("k")).json() == stored
+
+
+async def test_other_dicts_and_open_typed_dicts_take_any_key(kv: kvclient.AsyncClient) -> None:
+    await kv.put_many({"shelf": Shelf(1, [{"name": "tea"}], {"Row": "a"}), "open": TEA}, as_json=True)
+    await kv.update("open", OpenProduct, lambda product: product.update(colour="red"))
+    assert (await kv.get("open")).json() == {**TEA, "colour": "red"}
+    assert (await kv.get("shelf")).json(Shelf).labels == {"row": "a"}
 
 
 async def test_transaction_does_not_drop_the_newer_fields_of_a_typed_dict(kv: kvclient.AsyncClient) -> None:
@@ -364,6 +403,81 @@ async def test_transaction_drops_newer_fields_only_after_a_delete(
         t.delete("cart")
         t.put("cart", **arguments(cart))
     assert "coupon" not in (await kv.get("cart")).json()
+
+
+class Migrated(BaseModel):
+    title: str
+
+    @model_validator(mode="before")
+    @classmethod
+    def rename(cls, data: Any) -> Any:
+        return {("title" if name == "name" else name): value for name, value in data.items()}
+
+
+CONDITIONAL_PUTS = {
+    "put": lambda kv, old, new: kv.put("k", json=new, if_revision=old.revision),
+    "batch": lambda kv, old, new: kv.batch().put("k", json=new, if_revision=old.revision).run(),
+    "revision": lambda kv, old, new: put_if(kv, Key("k").revision == old.revision, new),
+    "value": lambda kv, old, new: put_if(kv, Key("k").value == old.value, new),
+}
+on_each_conditional_put = pytest.mark.parametrize(
+    "put", CONDITIONAL_PUTS.values(), ids=list(CONDITIONAL_PUTS)
+)
+
+
+async def put_if(kv: kvclient.AsyncClient, compare: kvclient.Compare, value: Any) -> None:
+    await kv.txn().if_(compare).then(Put("k", json=value)).commit()
+
+
+@on_each_conditional_put
+@pytest.mark.parametrize(
+    ("stored", "new"),
+    [
+        (TEA, Item("oil")),
+        ({"owner": TEA}, Cart(Item("oil"))),
+        ([{"name": "oil"}, TEA], [Item("oil"), Item("tea")]),
+        ({"7": [TEA], "note": "x"}, {7: [Item("oil")], "note": "x"}),
+        ({"soon": TEA}, {"later": Item("tea")}),
+        ([{"item": TEA}], [{"item": None}, {"item": Item("tea")}]),
+    ],
+)
+async def test_conditional_put_through_an_older_model_is_refused(
+    kv: kvclient.AsyncClient, put: Any, stored: Any, new: Any
+) -> None:
+    shop = kv.namespace("shop/")
+    await shop.put("k", json=stored)
+    with pytest.raises(InvalidArgument, match=r"'k'.*stored field price.*update"):
+        await put(shop, await shop.get("k"), new)
+    assert (await shop.get("k")).json() == stored
+
+
+@on_each_conditional_put
+@pytest.mark.parametrize(
+    ("stored", "new"),
+    [
+        ({"name": "tea"}, PricedItem("oil")),
+        ({"title": "another type"}, Item("oil")),
+        ([TEA, {"name": "jam"}], [Item("jam"), PricedItem("tea")]),
+        ({"details": {}, "removed": 1}, Measurement(details={})),
+        ({"name": "renamed"}, Migrated(title="renamed")),
+        (TEA, asdict(Item("oil"))),
+    ],
+)
+async def test_conditional_put_replaces_a_value_that_hides_nothing_from_it(
+    kv: kvclient.AsyncClient, put: Any, stored: Any, new: Any
+) -> None:
+    await kv.put("k", json=stored)
+    await put(kv, await kv.get("k"), new)
+    assert await kv.get("k") == Put("k", json=new).value
+
+
+async def test_conditional_put_of_a_model_reports_a_newer_revision_first(kv: kvclient.AsyncClient) -> None:
+    old = await kv.put("k", json=Item("tea"))
+    await kv.put("k", json=TEA)
+    with pytest.raises(CompareFailed):
+        await kv.put("k", json=Item("oil"), if_revision=old.revision)
+    new = await kv.put("k", "no JSON")
+    await kv.put("k", json=Item("oil"), if_revision=new.revision)
 
 
 class Tag(BaseModel, frozen=True):
@@ -458,15 +572,6 @@ async def test_accidental_result_of_a_change_is_not_stored(
     with pytest.raises(InvalidArgument):
         await kv.update("cart", model, change)
     assert (await kv.get("cart")).json() == NEWER_CART
-
-
-class Migrated(BaseModel):
-    title: str
-
-    @model_validator(mode="before")
-    @classmethod
-    def rename(cls, data: Any) -> Any:
-        return {("title" if name == "name" else name): value for name, value in data.items()}
 
 
 async def test_update_does_not_keep_a_field_that_the_model_has_migrated(kv: kvclient.AsyncClient) -> None:
