@@ -134,7 +134,7 @@ def _serialize(value: Any, model: Any) -> Any:
 
 
 def _check_unwritten(value: Any, model: Any, document: Any) -> None:
-    """Raise ValueError if the document lacks an excluded field's value, or an undeclared key of a TypedDict."""
+    """Raise ValueError if the document lacks an excluded field's value, or a TypedDict's undeclared key."""
     given = _excluded_values(value, model)
     if not given and not _schemas(model, "typed-dict"):
         return
@@ -146,7 +146,7 @@ def _check_unwritten(value: Any, model: Any, document: Any) -> None:
             "store the field, or make it a private attribute"
         )
     if isinstance(value, dict) and isinstance(read_back, dict) and isinstance(document, dict):
-        # A transaction writes the unknown keys of the outermost TypedDict back, although no read returns them.
+        # A transaction writes the unknown keys of the outermost TypedDict, although no read returns them.
         read_back = {name: value[name] for name in value if name in document} | read_back
     missing = _key_counts(value) - _key_counts(read_back)
     for part, schema in product(_dicts(value) if missing else (), _schemas(model, "typed-dict")):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+from itertools import batched
 from pathlib import Path
 
 import pytest
@@ -171,15 +172,17 @@ async def test_cut_of_three_nodes_loses_nothing(tmp_path: Path) -> None:
     "file_systems", [*((each,) for each in FILE_SYSTEMS), FILE_SYSTEMS], ids=[*FILE_SYSTEMS, "three nodes"]
 )
 async def test_cut_during_a_split_loses_nothing(tmp_path: Path, file_systems: tuple[str, ...]) -> None:
-    """The split also finishes by itself after the cut, and after a second one during the recovery."""
-    for number in range(ROUNDS):
+    """The split also finishes by itself after the cut, and after a second one during the recovery.
+
+    Each cluster is split only twice, because every flush of these tiny memtables syncs once for each shard.
+    """
+    steps = [step for _ in range(ROUNDS) for step in random.sample(list(SPLIT_FLUSHES), len(SPLIT_FLUSHES))]
+    for number, pair in enumerate(batched(steps, 2, strict=True)):
         with powered_rack(tmp_path / str(number), *file_systems, shards=1) as rack:
             await rack.recover()
-            shards = 1
-            for step in random.sample(list(SPLIT_FLUSHES), len(SPLIT_FLUSHES)):
-                shards *= 2
+            for shards, step in zip((2, 4), pair, strict=True):
                 await cut_during_split(rack, shards, step)
-                if number % 2:
+                if number // 2 % 2:
                     await cut_during_start(rack)
                 rack.start()
                 splitting.await_split(rack.cluster, shards)
