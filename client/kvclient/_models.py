@@ -14,10 +14,10 @@ import dataclasses
 import json
 import math
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache
-from itertools import chain, product
+from itertools import product
 from typing import Any, get_origin
 
 from kvclient.errors import InvalidArgument, InvalidJson
@@ -135,43 +135,41 @@ def _serialize(value: Any, model: Any) -> Any:
 
 def _check_unwritten(value: Any, model: Any, document: Any) -> None:
     """Raise ValueError if the document lacks an excluded field's value, or a TypedDict's undeclared key."""
-    given = _excluded_values(value, model)
-    if not given and not _schemas(model, "typed-dict"):
-        return
-    read_back = _validate(model, json.dumps(document))
-    kept = _excluded_values(read_back, model)
-    if lost := [name for name, content in given if (name, content) not in kept]:
+    if given := _excluded_values(value, model):
+        read_back = _excluded_values(_validate(model, json.dumps(document)), model)
+        if lost := [name for name, content in given if (name, content) not in read_back]:
+            raise ValueError(
+                f"the field {lost[0]} has exclude=True, so its value would be lost; remove that option to "
+                "store the field, or make it a private attribute"
+            )
+    if _schemas(model, "typed-dict") and (name := next(_undeclared_keys(value, model, document), None)):
         raise ValueError(
-            f"the field {lost[0]} has exclude=True, so its value would be lost; remove that option to "
-            "store the field, or make it a private attribute"
+            f"the key {name} would be lost, because its TypedDict does not write it; declare the key, or "
+            'give the TypedDict pydantic\'s extra="allow"'
         )
-    if isinstance(value, dict) and isinstance(read_back, dict) and isinstance(document, dict):
-        # A transaction writes the unknown keys of the outermost TypedDict, although no read returns them.
-        read_back = {name: value[name] for name in value if name in document} | read_back
-    missing = _key_counts(value) - _key_counts(read_back)
-    for part, schema in product(_dicts(value) if missing else (), _schemas(model, "typed-dict")):
-        fields = schema["fields"]
-        if all(name in part for name, field in fields.items() if field.get("required")):
-            written = [name for name, field in fields.items() if not field.get("serialization_exclude")]
-            if lost := [name for name in part if name in missing and name not in written]:
-                raise ValueError(
-                    f"the key {lost[0]} would be lost, because its TypedDict does not write it; declare the "
-                    'key, or give the TypedDict pydantic\'s extra="allow"'
-                )
+
+
+def _undeclared_keys(value: Any, model: Any, document: Any) -> Iterator[str]:
+    """Yield the keys that serialization removes from a dict that fits one of the model's TypedDicts."""
+    plain = _dump(model, value)
+    if isinstance(value, dict) and isinstance(plain, dict):
+        # A transaction has added the stored keys of the outermost TypedDict to the document.
+        value = {name: part for name, part in value.items() if name in plain or name not in document}
+    for part, place in _places(value, plain):
+        if isinstance(part, dict) and isinstance(place, dict) and len(place) < len(part):
+            for fields in (schema["fields"] for schema in _schemas(model, "typed-dict")):
+                if all(name in part for name, field in fields.items() if field.get("required")):
+                    written = [
+                        name for name, field in fields.items() if not field.get("serialization_exclude")
+                    ]
+                    yield from (name for name in map(str, part) if name not in place and name not in written)
 
 
 @lru_cache(maxsize=2_048)
 def _schemas(model: Any, kind: str) -> list[dict[str, Any]]:
     """Return the parts of a model's pydantic-core schema that have this `type`."""
-    return [part for part in _dicts(_adapter(model).core_schema) if part.get("type") == kind]
-
-
-def _dicts(value: Any) -> list[dict[Any, Any]]:
-    return [part for part in _parts(value) if isinstance(part, dict)]
-
-
-def _key_counts(value: Any) -> Counter[Any]:
-    return Counter(key for part in _dicts(value) for key in part)
+    parts = _parts(_adapter(model).core_schema)
+    return [part for part in parts if isinstance(part, dict) and part.get("type") == kind]
 
 
 def _excluded_values(value: Any, model: Any) -> list[tuple[str, Any]]:
@@ -411,42 +409,13 @@ def _lost_names(stored: Any, written: Any, flagged: set[Any]) -> list[str]:
     return list(dict.fromkeys(lost))
 
 
-def omitted_names(value: Any, stored: bytes) -> list[str]:
-    """Return the stored fields that the typed objects in `value` would omit if they were read from there."""
-    try:
-        document = json.loads(stored)
-    except ValueError:
-        return []
-    return list(_omitted([value], [document]))
-
-
-def _omitted(new: list[Any], stored: list[Any]) -> Iterator[str]:
-    """Do the same for the parts of two documents that have one path. List elements may have moved."""
-    if models := dict.fromkeys(type(part) for part in new if is_typed(part)):
-        for part in stored:
-            yield from min(_omissions(models, part), key=len, default=())
-    if elements := [element for part in new if isinstance(part, list | tuple) for element in part]:
-        yield from _omitted(elements, [each for part in stored if isinstance(part, list) for each in part])
-    new_members, stored_members = _by_name(new), _by_name(stored)
-    for name in [name for name in new_members if name in stored_members]:
-        yield from _omitted(new_members.pop(name), stored_members.pop(name))
-    if new_members and stored_members:  # These may have been renamed.
-        yield from _omitted([*chain(*new_members.values())], [*chain(*stored_members.values())])
-
-
-def _omissions(models: Iterable[Any], stored: Any) -> Iterator[list[str]]:
-    """For each model that can read a document, yield the names that it would not write back."""
-    text = json.dumps(stored)
-    for model in models:
-        with suppress(pydantic.ValidationError):
-            yield _lost_names(stored, _dump(model, _validate(model, text)), _unknown_names(model, text))
-
-
-def _by_name(parts: list[Any]) -> dict[str, list[Any]]:
-    members: dict[str, list[Any]] = {}
-    for name, member in chain(*(part.items() for part in parts if isinstance(part, dict))):
-        members.setdefault(str(name), []).append(member)
-    return members
+def lossy_class(document: Any) -> str:
+    """Name a class in a document that drops unknown fields without being configured to, or return ""."""
+    for kind in _classes(document):
+        config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", {})
+        if "extra" not in config and not issubclass(kind, pydantic.RootModel):
+            return kind.__name__
+    return ""
 
 
 class Readings:
@@ -468,6 +437,10 @@ class Readings:
         return any(id(part) in read for part in _parts(value)) or any(
             one.objects and type(one.value) is type(value) for one in self._by_key.get(key, ())
         )
+
+    def has_decoded(self, key: bytes) -> bool:
+        """Return True if the key's unknown fields are known, so that a put cannot drop them unnoticed."""
+        return key in self._by_key
 
     def document(self, key: bytes, value: Any, model: Any) -> Any:
         """Return the document of a value that is written to `key`, including its unknown fields.

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import time
+import warnings
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any, NamedTuple, TypeGuard
@@ -212,6 +214,8 @@ def put_call(
     data = value_bytes(value)
     request = kv_pb2.PutRequest(key=raw, value=data, consistency=int(consistency))  # type: ignore[arg-type]
     _set_write_options(request, consistency, if_revision, acks)
+    if if_revision:
+        warn_if_lossy(value)
     return Call(PUT, request, raw, consistency, len(raw) + len(data) + 64)
 
 
@@ -414,8 +418,24 @@ def value_bytes(value: StrOrBytes) -> bytes:
 class TypedText(str):
     """The JSON text of a document that is or contains a typed value."""
 
-    __slots__ = ("document",)
-    document: Any
+    lossy_class: str
+    """The name of a class in it that drops unknown fields without being configured to, or ""."""
+
+
+def warn_if_lossy(text: StrOrBytes | None) -> None:
+    """Warn about a read-modify-write that would drop the fields of a newer model, before there is one.
+
+    A put cannot know which type its caller has read, so it cannot tell such a field from one that the caller
+    has removed.
+    """
+    if isinstance(text, TypedText) and (name := text.lossy_class):
+        warnings.warn(
+            f"This put replaces the whole value, so it would drop any field that a newer {name} has stored. "
+            "To keep such fields, use update(key, Model, change), or read with .json(Model) in a "
+            f'transaction. To accept their loss, give {name} pydantic\'s configuration extra="ignore".',
+            RuntimeWarning,
+            skip_file_prefixes=(os.path.dirname(__file__) + os.sep,),
+        )
 
 
 def content(value: StrOrBytes, document: Any) -> StrOrBytes:
@@ -437,9 +457,12 @@ def _encode(document: Any) -> str:
     try:
         return _PLAIN_ENCODER.encode(document)
     except TypeError:
-        text = TypedText(_TYPED_ENCODER.encode(document))
-        text.document = document
-        return text
+        pass
+    text = TypedText(_TYPED_ENCODER.encode(document))
+    from kvclient import _models
+
+    text.lossy_class = _models.lossy_class(document)
+    return text
 
 
 def _typed_document(value: object) -> Any:

@@ -72,6 +72,10 @@ class TypedReads:
         with _refusing(key):
             return (self._readings or Readings()).document(key, *value)
 
+    def has_decoded(self, key: bytes) -> bool:
+        """Return True if the transaction has read the key with `json(model)`."""
+        return self._readings is not None and self._readings.has_decoded(key)
+
     def check_replacement(self, key: bytes, value: Any, stored: bytes) -> None:
         """Raise `InvalidArgument` if a put of `value`, encoded as `stored`, would drop an unknown field."""
         if self._readings is not None:

@@ -7,11 +7,10 @@ from typing import Any
 
 from kvclient import _hints
 from kvclient._async.put_leases import set_lease_ids
-from kvclient._async.replacements import ExecuteMany, Replacement, check_replacement, check_replacements
 from kvclient._decoding import txn_result_from
 from kvclient._lease_requests import LeaseHandle
 from kvclient._namespace import Namespace
-from kvclient._requests import Call, invalid, txn_call
+from kvclient._requests import Call, invalid, txn_call, warn_if_lossy
 from kvclient._txn_encoding import checked_compares, checked_operations, encode_compare, encode_operation
 from kvclient.expressions import Compare, Operation, Put
 from kvclient.types import Duration, TxnResult
@@ -35,11 +34,8 @@ class AsyncTxn:
         execute: Callable[[Call, Duration | None], Awaitable[Any]],
         namespace: Namespace,
         reservation_id: bytes = b"",
-        execute_many: ExecuteMany | None = None,
     ) -> None:
         self._execute = execute
-        self._execute_many = execute_many
-        """Reads the values that typed puts replace. It is None if the caller has checked those itself."""
         self._namespace = namespace
         self._reservation_id = reservation_id
         self._compares: list[Compare] = []
@@ -106,9 +102,7 @@ class AsyncTxn:
             OutcomeUnknown: The transaction may or may not have committed.
             LeaseExpired: The lease of a `Put` has expired or was revoked. A lease object is checked in both
                 branches.
-            InvalidArgument: The transaction is too large, writes a key twice, or was already committed. Or it
-                compares a key's revision or value with `==`, and its `then` branch puts a typed value that
-                would drop a field of that key, as described for the client's `put`.
+            InvalidArgument: The transaction is too large, writes a key twice, or was already committed.
         """
         if self._is_used:
             raise invalid("txn", "commit() was already called; build a new transaction")
@@ -118,9 +112,10 @@ class AsyncTxn:
             [encode_operation(operation, self._namespace) for operation in self._otherwise],
             self._reservation_id,
         )
+        for put in (*self._then, *self._otherwise):
+            if isinstance(put, Put) and put._typed and self._compares_content(put.key):
+                warn_if_lossy(put._typed)
         self._is_used = True
-        if self._execute_many is not None and (replacements := self._replacements()):
-            timeout = await check_replacements(self._execute_many, self._namespace, replacements, timeout)
         encoded = (*call.request.then, *call.request.otherwise)
         leased = [
             (message.put, operation.lease)
@@ -134,14 +129,9 @@ class AsyncTxn:
         keys = [getattr(operation, "key", b"") for operation in taken]
         return txn_result_from(response, keys, self._namespace.prefix)
 
-    def _replacements(self) -> list[Replacement]:
-        """Return the typed puts that replace a compared revision. Check those of a compared value at once."""
-        typed = {put.key: put._typed for put in self._then if isinstance(put, Put) and put._typed}
-        replacements = []
-        for compare in self._compares if typed else ():
-            if compare.operator == "==" and (text := typed.get(compare.key)):
-                if isinstance(compare.operand, bytes):
-                    check_replacement(compare.key, compare.operand, text)
-                elif compare.subject == "revision" and compare.operand:
-                    replacements.append(Replacement(compare.key, compare.operand, text))
-        return replacements
+    def _compares_content(self, key: bytes) -> bool:
+        """Return True if a comparison shows that the caller has read the key. Revision 0 is a missing key."""
+        return any(
+            compare.key == key and compare.subject in ("revision", "value") and compare.operand
+            for compare in self._compares
+        )

@@ -16,7 +16,6 @@ from kvclient._lease_requests import LeaseHandle, expiring
 from kvclient._namespace import Namespace
 from kvclient._requests import Call, consistency_of
 from kvclient._sync.put_leases import set_lease_ids
-from kvclient._sync.replacements import ExecuteMany, Replacement, check_replacements
 from kvclient._write_order import rounds_of
 from kvclient.errors import DeadlineExceeded, KvError, Overloaded, QueueTimeout, Unavailable
 from kvclient.types import (
@@ -46,7 +45,7 @@ class Batch:
 
     def __init__(  # noqa: DOC101, DOC103
         self,
-        execute_many: ExecuteMany,
+        execute_many: Callable[[list[Call], Duration | None], list[Any | KvError]],
         namespace: Namespace,
         default_read: Consistency,
     ) -> None:
@@ -56,7 +55,6 @@ class Batch:
         self._calls: list[Call] = []
         self._decoders: list[Callable[[Any], Result]] = []
         self._leases: list[tuple[kv_pb2.PutRequest, LeaseHandle]] = []
-        self._replacements: list[Replacement] = []
         self._ran = False
 
     def __len__(self) -> int:
@@ -97,15 +95,17 @@ class Batch:
         Raises:
             InvalidArgument: An argument is invalid.
         """
-        full_key = self._namespace.full_key(key)
-        content = requests.content(value, json)
-        call = requests.put_call(full_key, content, consistency_of(consistency), if_revision, acks)
+        call = requests.put_call(
+            self._namespace.full_key(key),
+            requests.content(value, json),
+            consistency_of(consistency),
+            if_revision,
+            acks,
+        )
         decode = partial(decoding.put_result_from, prefix=self._namespace.prefix)
         self._add(expiring(call, ttl, lease, keep_ttl), decode)
         if isinstance(lease, LeaseHandle):
             self._leases.append((call.request, lease))
-        if if_revision and isinstance(content, requests.TypedText):
-            self._replacements.append(Replacement(requests.key_bytes(key), if_revision, content))
         return self
 
     def get(
@@ -217,19 +217,15 @@ class Batch:
             of the same name returns, or the `KvError` that the operation failed with.
 
         Raises:
-            InvalidArgument: The batch was already run, or a typed put with `if_revision` would drop a stored
-                field that its model does not know. No operation was sent.
+            InvalidArgument: The batch was already run.
             LeaseExpired: The lease object of a put is lost. No operation was sent.
-            KvError: The client could not connect to the cluster, obtain a lease, or read the key of such a
-                typed put. No operation was sent.
+            KvError: The client could not connect to the cluster, or a lease could not be granted.
         """
         if self._ran:
             raise requests.invalid(
                 "batch", "was already run, and a second run would repeat its writes; build a new one"
             )
         self._ran = True
-        if self._replacements:
-            timeout = check_replacements(self._execute_many, self._namespace, self._replacements, timeout)
         timeout = set_lease_ids(self._leases, timeout)
         now = time.monotonic()
         for call in self._calls:

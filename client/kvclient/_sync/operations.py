@@ -24,7 +24,6 @@ from kvclient._sync import bulk
 from kvclient._sync.batch import Batch
 from kvclient._sync.context import ClientContext
 from kvclient._sync.put_leases import lease_id
-from kvclient._sync.replacements import Replacement, check_replacements
 from kvclient._sync.transaction import OptimisticTransaction
 from kvclient._sync.txn import Txn
 from kvclient._typed_reads import TypedDocument
@@ -276,8 +275,8 @@ class Operations:
             consistency: "strong" returns when a majority has stored the write, and "eventual" as soon as one
                 replica has.
             if_revision: Write only if the key is at this revision, where 0 means that it must not exist. For
-                strong writes only. With a typed value, the client first reads the key, and refuses to drop a
-                stored field that the model does not know. `update` keeps such fields.
+                strong writes only. The put still replaces the whole value, so it warns about a model that
+                could drop the fields of a newer one. `update` keeps them.
             acks: The number of replicas that must store an eventual write before it returns. The default is
                 1.
             timeout: Seconds for all attempts together. None uses the client's default. It is no TTL, so more
@@ -288,7 +287,6 @@ class Operations:
 
         Raises:
             CompareFailed: The key is not at `if_revision`. Nothing was written.
-            InvalidArgument: An argument is invalid, or a put with `if_revision` would drop a newer field.
             LeaseExpired: The lease has expired or was revoked. Nothing was written.
             OutcomeUnknown: The write was sent but got no response, so it may or may not have taken effect.
 
@@ -298,12 +296,13 @@ class Operations:
         """
         if timeout is not None and ttl is None and lease is None and keep_ttl is None:
             _warn_if_meant_as_ttl(requests.timeout_seconds(timeout))
-        full_key = self._namespace.full_key(key)
-        content = requests.content(value, json)
-        call = requests.put_call(full_key, content, consistency_of(consistency), if_revision, acks)
-        if if_revision and isinstance(content, requests.TypedText):
-            put = Replacement(requests.key_bytes(key), if_revision, content)
-            timeout = check_replacements(self._execute_many, self._namespace, [put], timeout)
+        call = requests.put_call(
+            self._namespace.full_key(key),
+            requests.content(value, json),
+            consistency_of(consistency),
+            if_revision,
+            acks,
+        )
         if sequential:
             call.request.sequential = True
         if lease is not None and isinstance(lease, LeaseHandle):
@@ -901,7 +900,7 @@ class Operations:
         Returns:
             An empty transaction. Add comparisons and operations to it, then call `commit`.
         """
-        return Txn(self._execute, self._namespace, execute_many=self._execute_many)
+        return Txn(self._execute, self._namespace)
 
     def transaction(self) -> OptimisticTransaction:
         """Start an optimistic transaction, which reads first and commits its writes when its block ends.

@@ -248,7 +248,10 @@ class OptimisticTransaction:
         raw = requests.key_bytes(key)
         keep_ttl = keep_ttl_of(keep_ttl, raw in self._requested and ttl is None and lease is None)
         document = json if json is requests.MISSING else self._typed.document(raw, json)
-        put = Put(raw, value, json=document, ttl=ttl, lease=lease, keep_ttl=keep_ttl)
+        text = requests.content(value, document)
+        put = Put(raw, requests.value_bytes(text), ttl=ttl, lease=lease, keep_ttl=keep_ttl)
+        if self._read.get(raw) is not None and raw not in self._writes and not self._typed.has_decoded(raw):
+            requests.warn_if_lossy(text)
         self._typed.check_replacement(raw, json, put.value)
         self._writes[raw] = _replacing(self._writes.get(raw), put)
 

@@ -10,6 +10,7 @@ import pickle
 import subprocess
 import sys
 import uuid
+import warnings
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
@@ -21,6 +22,7 @@ from pydantic import (
     BaseModel,
     ConfigDict,
     Field,
+    RootModel,
     SecretStr,
     computed_field,
     model_validator,
@@ -29,7 +31,7 @@ from pydantic import (
 from pydantic.alias_generators import to_camel
 
 import kvclient
-from kvclient import CompareFailed, Get, InvalidArgument, InvalidJson, Key, Put
+from kvclient import Get, InvalidArgument, InvalidJson, Key, Put
 
 
 @dataclass
@@ -147,11 +149,17 @@ class Product(TypedDict):
     name: str
 
 
+class Options(TypedDict, total=False):
+    is_cold: bool
+
+
 @dataclass
 class Shelf:
     price: int
     products: list[Product]
     labels: Annotated[dict[str, str], AfterValidator(lambda old: {name.lower(): old[name] for name in old})]
+    options: Options | None = None
+    samples: list[Item] = field(default_factory=list)
 
 
 async def test_update_does_not_drop_an_excluded_field_that_it_has_set(kv: kvclient.AsyncClient) -> None:
@@ -331,7 +339,9 @@ async def test_other_dicts_and_open_typed_dicts_take_any_key(kv: kvclient.AsyncC
     await kv.put_many({"shelf": Shelf(1, [{"name": "tea"}], {"Row": "a"}), "open": TEA}, as_json=True)
     await kv.update("open", OpenProduct, lambda product: product.update(colour="red"))
     assert (await kv.get("open")).json() == {**TEA, "colour": "red"}
-    assert (await kv.get("shelf")).json(Shelf).labels == {"row": "a"}
+    await kv.update("shelf", Shelf, lambda shelf: shelf.samples.append({"name": "jam", "count": 2}))
+    shelf = (await kv.get("shelf")).json(Shelf)
+    assert (shelf.labels, shelf.samples) == ({"row": "a"}, [Item("jam", 2)])
 
 
 async def test_transaction_does_not_drop_the_newer_fields_of_a_typed_dict(kv: kvclient.AsyncClient) -> None:
@@ -405,79 +415,79 @@ async def test_transaction_drops_newer_fields_only_after_a_delete(
     assert "coupon" not in (await kv.get("cart")).json()
 
 
-class Migrated(BaseModel):
-    title: str
-
-    @model_validator(mode="before")
-    @classmethod
-    def rename(cls, data: Any) -> Any:
-        return {("title" if name == "name" else name): value for name, value in data.items()}
+async def put_in_transaction(kv: kvclient.AsyncClient, _old: Any, new: Any) -> None:
+    async with kv.transaction() as t:
+        await t.get("k")
+        t.put("k", json=new)
 
 
-CONDITIONAL_PUTS = {
+READ_MODIFY_WRITES = {
     "put": lambda kv, old, new: kv.put("k", json=new, if_revision=old.revision),
     "batch": lambda kv, old, new: kv.batch().put("k", json=new, if_revision=old.revision).run(),
-    "revision": lambda kv, old, new: put_if(kv, Key("k").revision == old.revision, new),
-    "value": lambda kv, old, new: put_if(kv, Key("k").value == old.value, new),
+    "then": lambda kv, old, new: kv.txn().if_(Key("k").value == old.value).then(Put("k", json=new)).commit(),
+    "else": lambda kv, old, new: (
+        kv.txn().if_(Key("k").revision != old.revision).else_(Put("k", json=new)).commit()
+    ),
+    "transaction": put_in_transaction,
 }
-on_each_conditional_put = pytest.mark.parametrize(
-    "put", CONDITIONAL_PUTS.values(), ids=list(CONDITIONAL_PUTS)
-)
+on_each_write = pytest.mark.parametrize("write", READ_MODIFY_WRITES.values(), ids=list(READ_MODIFY_WRITES))
 
 
-async def put_if(kv: kvclient.AsyncClient, compare: kvclient.Compare, value: Any) -> None:
-    await kv.txn().if_(compare).then(Put("k", json=value)).commit()
+class OpenItem(BaseModel, extra="allow"):
+    name: str
 
 
-@on_each_conditional_put
-@pytest.mark.parametrize(
-    ("stored", "new"),
-    [
-        (TEA, Item("oil")),
-        ({"owner": TEA}, Cart(Item("oil"))),
-        ([{"name": "oil"}, TEA], [Item("oil"), Item("tea")]),
-        ({"7": [TEA], "note": "x"}, {7: [Item("oil")], "note": "x"}),
-        ({"soon": TEA}, {"later": Item("tea")}),
-        ([{"item": TEA}], [{"item": None}, {"item": Item("tea")}]),
-    ],
-)
-async def test_conditional_put_through_an_older_model_is_refused(
-    kv: kvclient.AsyncClient, put: Any, stored: Any, new: Any
+@with_config(extra="ignore")
+@dataclass
+class Envelope:
+    content: Any
+
+
+@on_each_write
+@pytest.mark.parametrize("new", [Item("oil"), {"items": [Item("oil")]}, Envelope(Item("oil")), ADA])
+async def test_read_modify_write_warns_before_it_can_drop_newer_fields(
+    kv: kvclient.AsyncClient, write: Any, new: Any
 ) -> None:
-    shop = kv.namespace("shop/")
-    await shop.put("k", json=stored)
-    with pytest.raises(InvalidArgument, match=r"'k'.*stored field price.*update"):
-        await put(shop, await shop.get("k"), new)
-    assert (await shop.get("k")).json() == stored
-
-
-@on_each_conditional_put
-@pytest.mark.parametrize(
-    ("stored", "new"),
-    [
-        ({"name": "tea"}, PricedItem("oil")),
-        ({"title": "another type"}, Item("oil")),
-        ([TEA, {"name": "jam"}], [Item("jam"), PricedItem("tea")]),
-        ({"details": {}, "removed": 1}, Measurement(details={})),
-        ({"name": "renamed"}, Migrated(title="renamed")),
-        (TEA, asdict(Item("oil"))),
-    ],
-)
-async def test_conditional_put_replaces_a_value_that_hides_nothing_from_it(
-    kv: kvclient.AsyncClient, put: Any, stored: Any, new: Any
-) -> None:
-    await kv.put("k", json=stored)
-    await put(kv, await kv.get("k"), new)
+    await kv.put("k", json=TEA)
+    old = await kv.get("k")
+    with warnings.catch_warnings(action="error"), pytest.raises(RuntimeWarning):
+        await write(kv, old, new)
+    assert await kv.get("k") == old.value
+    with pytest.warns(RuntimeWarning, match=r"newer (Item|User) .*update") as caught:
+        await write(kv, old, new)
+    assert [warning.filename for warning in caught] == [__file__]
     assert await kv.get("k") == Put("k", json=new).value
 
 
-async def test_conditional_put_of_a_model_reports_a_newer_revision_first(kv: kvclient.AsyncClient) -> None:
-    old = await kv.put("k", json=Item("tea"))
+@pytest.mark.filterwarnings("error")
+@on_each_write
+@pytest.mark.parametrize(
+    "new", [OpenItem(name="oil"), Envelope(1), RootModel[list[int]]([1]), {"name": "oil"}]
+)
+async def test_read_modify_write_of_a_dict_or_a_configured_class_does_not_warn(
+    kv: kvclient.AsyncClient, write: Any, new: Any
+) -> None:
     await kv.put("k", json=TEA)
-    with pytest.raises(CompareFailed):
-        await kv.put("k", json=Item("oil"), if_revision=old.revision)
-    new = await kv.put("k", "no JSON")
-    await kv.put("k", json=Item("oil"), if_revision=new.revision)
+    await write(kv, await kv.get("k"), new)
+    assert await kv.get("k") == Put("k", json=new).value
+
+
+@pytest.mark.filterwarnings("error")
+async def test_creation_and_tracked_replacement_do_not_warn(kv: kvclient.AsyncClient) -> None:
+    await kv.put("a", json=Item("tea"), if_revision=0)
+    await (
+        kv.txn().if_(Key("b").revision == 0, Key("a").revision > 1).then(Put("b", json=Item("tea"))).commit()
+    )
+    await put_in_transaction(kv, None, Item("tea"))
+    async with kv.transaction() as t:
+        t.put("k", json=Gift((await t.get("k")).json(Item).name))
+
+
+async def test_conditional_put_of_an_open_model_keeps_newer_fields(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json=TEA)
+    old = await kv.get("k")
+    await kv.put("k", json=old.json(OpenItem).model_copy(update={"name": "oil"}), if_revision=old.revision)
+    assert (await kv.get("k")).json() == {**TEA, "name": "oil"}
 
 
 class Tag(BaseModel, frozen=True):
@@ -551,7 +561,8 @@ async def test_transaction_keeps_the_newer_fields_of_what_it_has_decoded(kv: kvc
         t.put("moved", json=items[1])
         t.put("list", json=[Item("oil"), *items][::-1])
         assert type(pickle.loads(pickle.dumps(await t.get("unrelated")))) is kvclient.Value
-        t.put("unrelated", json=Item("oil"))
+        with pytest.warns(RuntimeWarning, match="newer Item"):
+            t.put("unrelated", json=Item("oil"))
     oil = {"name": "oil", "count": 1}
     assert [item.json() async for item in kv.range()] == [{**TEA, "count": 2}, [JAM, TEA, oil], JAM, oil]
 
@@ -572,6 +583,15 @@ async def test_accidental_result_of_a_change_is_not_stored(
     with pytest.raises(InvalidArgument):
         await kv.update("cart", model, change)
     assert (await kv.get("cart")).json() == NEWER_CART
+
+
+class Migrated(BaseModel):
+    title: str
+
+    @model_validator(mode="before")
+    @classmethod
+    def rename(cls, data: Any) -> Any:
+        return {("title" if name == "name" else name): value for name, value in data.items()}
 
 
 async def test_update_does_not_keep_a_field_that_the_model_has_migrated(kv: kvclient.AsyncClient) -> None:
