@@ -142,10 +142,10 @@ def _check_unwritten(value: Any, model: Any, document: Any) -> None:
                 f"the field {lost[0]} has exclude=True, so its value would be lost; remove that option to "
                 "store the field, or make it a private attribute"
             )
-    if _schemas(model, "typed-dict") and (name := next(_undeclared_keys(value, model, document), None)):
+    if _schemas(model, "typed-dict") and (lost := list(_undeclared_keys(value, model, document))):
         raise ValueError(
-            f"the key {name} would be lost, because its TypedDict does not write it; declare the key, or "
-            'give the TypedDict pydantic\'s extra="allow"'
+            f"the key {lost[0]} would be lost, because its TypedDict does not write it; declare the key "
+            'without exclude=True, or give the TypedDict pydantic\'s extra="allow"'
         )
 
 
@@ -159,10 +159,18 @@ def _undeclared_keys(value: Any, model: Any, document: Any) -> Iterator[str]:
         if isinstance(part, dict) and isinstance(place, dict) and len(place) < len(part):
             for fields in (schema["fields"] for schema in _schemas(model, "typed-dict")):
                 if all(name in part for name, field in fields.items() if field.get("required")):
-                    written = [
-                        name for name, field in fields.items() if not field.get("serialization_exclude")
-                    ]
-                    yield from (name for name in map(str, part) if name not in place and name not in written)
+                    yield from (
+                        name
+                        for name, content in part.items()
+                        if str(name) not in place and _is_lost(fields.get(name), content)
+                    )
+
+
+def _is_lost(field: dict[str, Any] | None, content: Any) -> bool:
+    """Return True if a key of a TypedDict has no schema, or is excluded and differs from its default."""
+    return field is None or bool(
+        field.get("serialization_exclude") and content != field["schema"].get("default")
+    )
 
 
 @lru_cache(maxsize=2_048)
@@ -310,6 +318,7 @@ class _Reading:
     """A typed value as a transaction has read it, with the stored fields that its type does not know."""
 
     def __init__(self, key: bytes, stored: bytes, model: Any) -> None:
+        self.model = model
         self.value = decode(key, stored, model)
         self.unknown: dict[int, dict[str, Any]] = {}
         """The unknown fields of the objects inside the value, by their `id`."""
@@ -373,9 +382,14 @@ def _places(value: Any, document: Any) -> Iterator[tuple[Any, Any]]:
         inner = [(value.root, document)]
     elif is_typed(value) and isinstance(document, dict):
         described = getattr(type(value), "__pydantic_fields__", {})
-        for name in _members(type(value)):
-            alias = getattr(described.get(name), "serialization_alias", None)
-            yield from _places(getattr(value, name, None), document.get(alias or name))
+        names = _members(type(value))
+        if not described and len(document) == len(names) and document.keys() != names.keys():
+            # A standard dataclass does not show its aliases, but its fields keep their order.
+            inner = zip((getattr(value, name, None) for name in names), document.values(), strict=True)
+        else:
+            for name in names:
+                alias = getattr(described.get(name), "serialization_alias", None)
+                yield from _places(getattr(value, name, None), document.get(alias or name))
     elif isinstance(value, dict) and isinstance(document, dict):
         inner = zip(value.values(), document.values(), strict=False)
     elif isinstance(value, _COLLECTIONS) and isinstance(document, list):
@@ -412,8 +426,11 @@ def _lost_names(stored: Any, written: Any, flagged: set[Any]) -> list[str]:
 def lossy_class(document: Any) -> str:
     """Name a class in a document that drops unknown fields without being configured to, or return ""."""
     for kind in _classes(document):
-        config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", {})
-        if "extra" not in config and not issubclass(kind, pydantic.RootModel):
+        if issubclass(kind, pydantic.BaseModel):
+            is_configured = "extra" in kind.model_config or issubclass(kind, pydantic.RootModel)
+        else:  # pydantic does not write the extra fields of a dataclass, even with extra="allow".
+            is_configured = getattr(kind, "__pydantic_config__", {}).get("extra") in ("ignore", "forbid")
+        if not is_configured:
             return kind.__name__
     return ""
 
@@ -440,7 +457,8 @@ class Readings:
 
     def has_decoded(self, key: bytes) -> bool:
         """Return True if the key's unknown fields are known, so that a put cannot drop them unnoticed."""
-        return key in self._by_key
+        models = [reading.model for reading in self._by_key.get(key, ())]
+        return any(_schemas(model, kind) for model in models for kind in ("model", "dataclass", "typed-dict"))
 
     def document(self, key: bytes, value: Any, model: Any) -> Any:
         """Return the document of a value that is written to `key`, including its unknown fields.

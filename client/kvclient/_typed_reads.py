@@ -73,7 +73,7 @@ class TypedReads:
             return (self._readings or Readings()).document(key, *value)
 
     def has_decoded(self, key: bytes) -> bool:
-        """Return True if the transaction has read the key with `json(model)`."""
+        """Return True if the transaction has read the key as a type that declares its fields."""
         return self._readings is not None and self._readings.has_decoded(key)
 
     def check_replacement(self, key: bytes, value: Any, stored: bytes) -> None:

@@ -318,9 +318,21 @@ async def test_update_writes_the_present_values_of_a_typed_dicts_newer_fields(
     assert (await kv.get("k")).json() == {"fullName": "ada", "visits": 6, "city": "Oslo"}
 
 
+@with_config(alias_generator=to_camel)
+@dataclass
+class Offer:
+    best_product: Product
+
+
+class Cached(TypedDict):
+    colour: Annotated[str, Field(default="", exclude=True)]
+
+
 @pytest.mark.parametrize(
     ("model", "stored", "change"),
     [
+        (Offer, {"bestProduct": {"name": "tea"}}, lambda offer: offer.best_product.update(colour="red")),
+        (Cached, {}, lambda cached: cached.update(colour="red")),
         (Product, TEA, lambda product: product.update(colour="red")),
         (list[Product], [{"name": "tea"}], lambda products: products[0].update(colour="red")),
         (dict[str, Product], {}, lambda products: products.update(colour={"name": "tea", "colour": "red"})),
@@ -330,6 +342,7 @@ async def test_update_refuses_a_key_that_a_typed_dict_does_not_declare(
     kv: kvclient.AsyncClient, model: Any, stored: Any, change: Any
 ) -> None:
     await kv.put("k", json=stored)
+    await kv.update("k", model, lambda _: None)
     with pytest.raises(InvalidArgument, match="key colour would be lost"):
         await kv.update("k", model, change)
     assert (await kv.get("k")).json() == stored
@@ -417,7 +430,8 @@ async def test_transaction_drops_newer_fields_only_after_a_delete(
 
 async def put_in_transaction(kv: kvclient.AsyncClient, _old: Any, new: Any) -> None:
     async with kv.transaction() as t:
-        await t.get("k")
+        if found := await t.get("k"):
+            found.json(dict)  # This type cannot tell which fields are unknown.
         t.put("k", json=new)
 
 
@@ -443,8 +457,16 @@ class Envelope:
     content: Any
 
 
+@with_config(extra="allow")
+@dataclass
+class OpenDataclass:
+    """pydantic 2.14 reads the extra fields of a dataclass, but does not write them."""
+
+
 @on_each_write
-@pytest.mark.parametrize("new", [Item("oil"), {"items": [Item("oil")]}, Envelope(Item("oil")), ADA])
+@pytest.mark.parametrize(
+    "new", [Item("oil"), {"items": [Item("oil")]}, Envelope(Item("oil")), ADA, OpenDataclass()]
+)
 async def test_read_modify_write_warns_before_it_can_drop_newer_fields(
     kv: kvclient.AsyncClient, write: Any, new: Any
 ) -> None:
@@ -453,7 +475,7 @@ async def test_read_modify_write_warns_before_it_can_drop_newer_fields(
     with warnings.catch_warnings(action="error"), pytest.raises(RuntimeWarning):
         await write(kv, old, new)
     assert await kv.get("k") == old.value
-    with pytest.warns(RuntimeWarning, match=r"newer (Item|User) .*update") as caught:
+    with pytest.warns(RuntimeWarning, match=r"newer (Item|User|OpenDataclass) .*update") as caught:
         await write(kv, old, new)
     assert [warning.filename for warning in caught] == [__file__]
     assert await kv.get("k") == Put("k", json=new).value
