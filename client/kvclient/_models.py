@@ -6,7 +6,6 @@ Invariants:
 - A typed value is stored only if its own type can read it back.
 - In a transaction, a stored field that the type does not know stays with the object that was read from it. If
   that cannot be ensured, the write fails.
-- A conditional put fails if it lacks a field that a remembered decoding of the replaced value has skipped.
 """
 
 from __future__ import annotations
@@ -14,16 +13,13 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
-import os
-import warnings
-from collections import Counter, defaultdict, deque
+from collections import Counter, deque
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache
 from itertools import product
 from typing import Any, get_origin
 
-from kvclient._decodings import Decoded
 from kvclient.errors import InvalidArgument, InvalidJson
 from kvclient.types import is_typed
 
@@ -93,9 +89,6 @@ def _unknown_names(model: Any, text: bytes | str) -> set[Any]:
         _validate(model, text, extra="forbid")
     except pydantic.ValidationError as error:
         return {found["loc"][-1] for found in error.errors() if found["type"] in _UNKNOWN_FIELD_ERRORS}
-    except AttributeError, TypeError:
-        # A validator of a model with extra="allow" has used `model_extra`, which is None in this mode.
-        return set(_lost_names(json.loads(text), _dump(model, _validate(model, text)), set()))
     return set()
 
 
@@ -430,108 +423,16 @@ def _lost_names(stored: Any, written: Any, flagged: set[Any]) -> list[str]:
     return list(dict.fromkeys(lost))
 
 
-def classes_in(document: Any) -> tuple[type, ...]:
-    """Return the classes of the typed values in a document, starting with the outermost."""
-    return tuple(_classes(document))
-
-
-def check_put(key: bytes, value: bytes, classes: tuple[type, ...], decoded: Decoded | None) -> None:
-    """Check a conditional put. If the replaced value is unknown, warn about a class that drops fields.
-
-    Args:
-        key: The key.
-        value: The new value.
-        classes: The classes of the typed values in the new value.
-        decoded: The value that the put replaces, if this process remembers decoding it.
-
-    Raises:
-        InvalidArgument: The new value lacks a stored field that a model has skipped.
-    """
-    stored, models = decoded or (b"", [])
-    own = [model for model in models if classes and _declared_classes(model).issuperset(classes)]
-    for model in own or models:
-        if path := _dropped_field(model, stored, value):
-            raise InvalidArgument(
-                f"this put would drop the stored field {path}, which {_name(model)} does not know. To keep "
-                "such fields, use update(key, Model, change). To accept their loss, give their class "
-                'pydantic\'s configuration extra="ignore". To remove this one, use update(key, dict, change)',
-                key=key,
-            )
-    if not own and (lossy := next(filter(_is_lossy, classes), None)):
-        warnings.warn(
-            f"This put replaces the whole value, so it would drop any field that a newer {_name(lossy)} has "
-            "stored. To keep such fields, use update(key, Model, change). To accept their loss, give "
-            f'{_name(lossy)} pydantic\'s configuration extra="ignore".',
-            RuntimeWarning,
-            skip_file_prefixes=(os.path.dirname(__file__) + os.sep,),
-        )
-
-
-def _declared_classes(model: Any) -> set[type]:
-    return {schema["cls"] for kind in ("model", "dataclass") for schema in _schemas(model, kind)}
-
-
-def _extra(kind: Any) -> str | None:
-    """Return the option `extra` of a model, a dataclass or a TypedDict, or None if it is not set."""
-    config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", {})
-    return config.get("extra")
-
-
-def _is_lossy(kind: type) -> bool:
-    """Return True if a class drops unknown fields without being configured to."""
-    if issubclass(kind, pydantic.BaseModel):
-        return _extra(kind) is None and not issubclass(kind, pydantic.RootModel)
-    # pydantic does not write the extra fields of a dataclass, even with extra="allow".
-    return _extra(kind) in (None, "allow")
-
-
-def _dropped_field(model: Any, stored: bytes, value: bytes) -> str:
-    """Return the path of a field that `model` skips in `stored` and that `value` lacks, or ""."""
-    unknown = _unknown_names(model, stored)
-    for computed in _schemas(model, "computed-field"):
-        unknown -= {computed["property_name"], computed.get("alias")}
-    if not unknown:
-        return ""
-    try:
-        read = _validate(model, stored)
-    except pydantic.ValidationError:  # A validator may depend on the time.
-        read = None
-    document = _dump(model, read)
-    old, known, new = _by_path(json.loads(stored)), _by_path(document), _by_path(None)
-    with suppress(ValueError):
-        new = _by_path(json.loads(value))
-    skipped = [path for path in old if path and path[-1] in unknown and len(known[path]) < len(old[path])]
-    # A value that repeats a skipped field stems from another decoding, which has seen what it removes.
-    if any(new[path] and not known[path] and new[path][0] in old[path] for path in skipped):
-        return ""
-    ignoring = {id(place) for part, place in _places(read, document) if _ignores_extra(part, model)}
-    for path in skipped:
-        is_outermost = not any(path[:length] in skipped for length in range(1, len(path)))
-        owners = {id(place) for place in known[path[:-1]] if isinstance(place, dict)}
-        is_accepted = owners and owners <= ignoring
-        if is_outermost and not is_accepted and len(new[path]) < len(old[path]):
-            return ".".join("*" if name is None else name for name in path)
+def lossy_class(document: Any) -> str:
+    """Name a class in a document that drops unknown fields without being configured to, or return ""."""
+    for kind in _classes(document):
+        if issubclass(kind, pydantic.BaseModel):
+            is_configured = "extra" in kind.model_config or issubclass(kind, pydantic.RootModel)
+        else:  # pydantic does not write the extra fields of a dataclass, even with extra="allow".
+            is_configured = getattr(kind, "__pydantic_config__", {}).get("extra") in ("ignore", "forbid")
+        if not is_configured:
+            return kind.__name__
     return ""
-
-
-def _ignores_extra(part: Any, model: Any) -> bool:
-    # A dict does not show its TypedDict, so all of them must agree.
-    typed_dicts = [schema.get("cls") for schema in _schemas(model, "typed-dict")]
-    return {_extra(kind) for kind in (typed_dicts if isinstance(part, dict) else [type(part)])} == {"ignore"}
-
-
-def _by_path(document: Any) -> defaultdict[tuple[str | None, ...], list[Any]]:
-    """Group the parts of a document by the names that lead to them. None stands for any list index."""
-    found: defaultdict[tuple[str | None, ...], list[Any]] = defaultdict(list)
-    waiting: deque[tuple[tuple[str | None, ...], Any]] = deque([((), document)])
-    while waiting:
-        path, part = waiting.popleft()
-        found[path].append(part)
-        if isinstance(part, dict):
-            waiting.extend(((*path, name), member) for name, member in part.items())
-        elif isinstance(part, list):
-            waiting.extend(((*path, None), member) for member in part)
-    return found
 
 
 class Readings:

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import time
+import warnings
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any, NamedTuple, TypeGuard
 
 from kvapi.v1 import cluster_pb2, kv_pb2
-from kvclient import _decodings
 from kvclient._lanes import NO_GROUP, OPEN_TRANSACTION, kind_of
 from kvclient.errors import InvalidArgument, KvError
 from kvclient.types import Consistency, ConsistencyLike, Duration, KeyValue, StrOrBytes, Value, is_typed
@@ -213,6 +214,8 @@ def put_call(
     data = value_bytes(value)
     request = kv_pb2.PutRequest(key=raw, value=data, consistency=int(consistency))  # type: ignore[arg-type]
     _set_write_options(request, consistency, if_revision, acks)
+    if if_revision:
+        warn_if_lossy(value)
     return Call(PUT, request, raw, consistency, len(raw) + len(data) + 64)
 
 
@@ -415,34 +418,24 @@ def value_bytes(value: StrOrBytes) -> bytes:
 class TypedText(str):
     """The JSON text of a document that is or contains a typed value."""
 
-    classes: tuple[type, ...]
-    """The classes of the typed values in it."""
+    lossy_class: str
+    """The name of a class in it that drops unknown fields without being configured to, or ""."""
 
 
-def classes_in(value: StrOrBytes) -> tuple[type, ...]:
-    """Return the classes of the typed values that a result of `content` was encoded from."""
-    return value.classes if isinstance(value, TypedText) else ()
+def warn_if_lossy(text: StrOrBytes | None) -> None:
+    """Warn about a read-modify-write that would drop the fields of a newer model, before there is one.
 
-
-def check_replacement(
-    key: bytes, expected: int | bytes | None, value: bytes, classes: tuple[type, ...]
-) -> None:
-    """Refuse or warn about the put of a read-modify-write that would drop the fields of a newer model.
-
-    Args:
-        key: The key without its namespace.
-        expected: The revision or the value that the put replaces. None allows only the warning.
-        value: The new value.
-        classes: The result of `classes_in` for the new value.
-
-    Raises:
-        InvalidArgument: The new value lacks a stored field that `.json(Model)` has skipped.
+    A put cannot know which type its caller has read, so it cannot tell such a field from one that the caller
+    has removed.
     """
-    decoded = None if expected is None else _decodings.RECENT.find(key, expected)
-    if decoded or classes:
-        from kvclient import _models
-
-        _models.check_put(key, value, classes, decoded)
+    if isinstance(text, TypedText) and (name := text.lossy_class):
+        warnings.warn(
+            f"This put replaces the whole value, so it would drop any field that a newer {name} has stored. "
+            "To keep such fields, use update(key, Model, change), or read with .json(Model) in a "
+            f'transaction. To accept their loss, give {name} pydantic\'s configuration extra="ignore".',
+            RuntimeWarning,
+            skip_file_prefixes=(os.path.dirname(__file__) + os.sep,),
+        )
 
 
 def content(value: StrOrBytes, document: Any) -> StrOrBytes:
@@ -468,7 +461,7 @@ def _encode(document: Any) -> str:
     text = TypedText(_TYPED_ENCODER.encode(document))
     from kvclient import _models
 
-    text.classes = _models.classes_in(document)
+    text.lossy_class = _models.lossy_class(document)
     return text
 
 

@@ -10,7 +10,6 @@ from contextlib import contextmanager
 from dataclasses import fields
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from kvclient import _decodings
 from kvclient.errors import InvalidArgument, KvError
 from kvclient.types import Value
 
@@ -60,9 +59,7 @@ class TypedReads:
         from kvclient._models import Readings
 
         self._readings = self._readings or Readings()
-        decoded = self._readings.decode(value.key, value.value, model)
-        _decodings.RECENT.add(value.key, value.revision, value.value, model)
-        return decoded
+        return self._readings.decode(value.key, value.value, model)
 
     def document(self, key: bytes, value: Any) -> Any:
         """Return what to store for the `json` argument of a put, which may be a `TypedDocument`."""

@@ -18,8 +18,8 @@ from kvclient import _hints
 from kvclient._lease_requests import LeaseHandle, keep_ttl_of, lease_number, ttl_ms
 from kvclient._requests import (
     MISSING,
+    TypedText,
     as_bytes,
-    classes_in,
     content,
     increment_request,
     invalid,
@@ -178,7 +178,7 @@ class Put:
     lease: LeaseHandle | int
     sequential: bool
     keep_ttl: bool
-    _classes: tuple[type, ...] = field(repr=False, compare=False)
+    _typed: TypedText | None = field(repr=False, compare=False)
 
     def __init__(
         self,
@@ -193,7 +193,7 @@ class Put:
     ) -> None:
         raw = key_bytes(key)
         text = content(value, json)
-        _set(self, key=raw, value=value_bytes(text), _classes=classes_in(text))
+        _set(self, key=raw, value=value_bytes(text), _typed=text if isinstance(text, TypedText) else None)
         _set(self, ttl_ms=ttl_ms(ttl), sequential=bool(sequential))
         _set(self, lease=lease if isinstance(lease, LeaseHandle) else lease_number(lease))
         _set(self, keep_ttl=keep_ttl_of(keep_ttl, False))

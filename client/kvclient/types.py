@@ -17,7 +17,7 @@ from datetime import timedelta
 from numbers import Number
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, TypeVar, overload
 
-from kvclient import _decodings, _hints
+from kvclient import _hints
 from kvclient.errors import InvalidJson, OutcomeUnknown
 from kvcommon.histogram import Histogram, merged
 
@@ -168,7 +168,6 @@ class _Content(_Result):
     _advice = "use .key, .value for bytes, .text for a str, or .json() for a number or a document"
     key: bytes
     value: bytes
-    revision: int
 
     @property
     def text(self) -> str:
@@ -201,9 +200,7 @@ class _Content(_Result):
         if model is not None:
             from kvclient import _models
 
-            decoded = _models.decode(self.key, self.value, model)
-            _decodings.RECENT.add(self.key, self.revision, self.value, model)
-            return decoded
+            return _models.decode(self.key, self.value, model)
         try:
             return json.loads(self.value)
         except ValueError as error:  # This includes UnicodeDecodeError.

@@ -274,8 +274,8 @@ class AsyncOperations:
             consistency: "strong" returns when a majority has stored the write, and "eventual" as soon as one
                 replica has.
             if_revision: Write only if the key is at this revision, where 0 means that it must not exist. For
-                strong writes only. The put replaces the whole value, so it is refused if it lacks a stored
-                field that `.json(Model)` has skipped. `update` keeps such fields.
+                strong writes only. The put still replaces the whole value, so it warns about a model that
+                could drop the fields of a newer one. `update` keeps them.
             acks: The number of replicas that must store an eventual write before it returns. The default is
                 1.
             timeout: Seconds for all attempts together. None uses the client's default. It is no TTL, so more
@@ -295,12 +295,13 @@ class AsyncOperations:
         """
         if timeout is not None and ttl is None and lease is None and keep_ttl is None:
             _warn_if_meant_as_ttl(requests.timeout_seconds(timeout))
-        full_key = self._namespace.full_key(key)
-        text = requests.content(value, json)
-        call = requests.put_call(full_key, text, consistency_of(consistency), if_revision, acks)
-        if if_revision:
-            raw = full_key.removeprefix(self._namespace.prefix)
-            requests.check_replacement(raw, if_revision, call.request.value, requests.classes_in(text))
+        call = requests.put_call(
+            self._namespace.full_key(key),
+            requests.content(value, json),
+            consistency_of(consistency),
+            if_revision,
+            acks,
+        )
         if sequential:
             call.request.sequential = True
         if lease is not None and isinstance(lease, LeaseHandle):

@@ -95,12 +95,13 @@ class Batch:
         Raises:
             InvalidArgument: An argument is invalid.
         """
-        full_key = self._namespace.full_key(key)
-        text = requests.content(value, json)
-        call = requests.put_call(full_key, text, consistency_of(consistency), if_revision, acks)
-        if if_revision:
-            raw = full_key.removeprefix(self._namespace.prefix)
-            requests.check_replacement(raw, if_revision, call.request.value, requests.classes_in(text))
+        call = requests.put_call(
+            self._namespace.full_key(key),
+            requests.content(value, json),
+            consistency_of(consistency),
+            if_revision,
+            acks,
+        )
         decode = partial(decoding.put_result_from, prefix=self._namespace.prefix)
         self._add(expiring(call, ttl, lease, keep_ttl), decode)
         if isinstance(lease, LeaseHandle):

@@ -251,7 +251,7 @@ class OptimisticTransaction:
         text = requests.content(value, document)
         put = Put(raw, requests.value_bytes(text), ttl=ttl, lease=lease, keep_ttl=keep_ttl)
         if self._read.get(raw) is not None and raw not in self._writes and not self._typed.has_decoded(raw):
-            requests.check_replacement(raw, None, put.value, requests.classes_in(text))
+            requests.warn_if_lossy(text)
         self._typed.check_replacement(raw, json, put.value)
         self._writes[raw] = _replacing(self._writes.get(raw), put)
 
@@ -303,7 +303,7 @@ class OptimisticTransaction:
         # first.
         writes = sorted(self._writes.values(), key=lambda write: write.key not in self._read)
         reservation_id = b"" if self._reservation is None else self._reservation.transaction
-        txn = Txn(self._execute, self._namespace, reservation_id, has_checked_puts=True).then(*writes)
+        txn = Txn(self._execute, self._namespace, reservation_id).then(*writes)
         for key, value in self._read.items():
             txn.if_(Key(key).revision == (0 if value is None else value.revision))
         self.result = txn.commit(timeout=self._time_left())

@@ -10,7 +10,7 @@ from kvclient import _hints
 from kvclient._decoding import txn_result_from
 from kvclient._lease_requests import LeaseHandle
 from kvclient._namespace import Namespace
-from kvclient._requests import Call, check_replacement, invalid, txn_call
+from kvclient._requests import Call, invalid, txn_call, warn_if_lossy
 from kvclient._sync.put_leases import set_lease_ids
 from kvclient._txn_encoding import checked_compares, checked_operations, encode_compare, encode_operation
 from kvclient.expressions import Compare, Operation, Put
@@ -35,14 +35,10 @@ class Txn:
         execute: Callable[[Call, Duration | None], Any],
         namespace: Namespace,
         reservation_id: bytes = b"",
-        *,
-        has_checked_puts: bool = False,
     ) -> None:
         self._execute = execute
         self._namespace = namespace
         self._reservation_id = reservation_id
-        self._has_checked_puts = has_checked_puts
-        """True for the commit of an optimistic transaction, which knows its own decodings."""
         self._compares: list[Compare] = []
         self._then: list[Operation] = []
         self._otherwise: list[Operation] = []
@@ -107,8 +103,7 @@ class Txn:
             OutcomeUnknown: The transaction may or may not have committed.
             LeaseExpired: The lease of a `Put` has expired or was revoked. A lease object is checked in both
                 branches.
-            InvalidArgument: The transaction is too large, writes a key twice, or was already committed. Or
-                the `Put` of a compared key lacks a stored field that `.json(Model)` has skipped.
+            InvalidArgument: The transaction is too large, writes a key twice, or was already committed.
         """
         if self._is_used:
             raise invalid("txn", "commit() was already called; build a new transaction")
@@ -118,8 +113,9 @@ class Txn:
             [encode_operation(operation, self._namespace) for operation in self._otherwise],
             self._reservation_id,
         )
-        if not self._has_checked_puts:
-            self._check_replacements()
+        for put in (*self._then, *self._otherwise):
+            if isinstance(put, Put) and put._typed and self._compares_content(put.key):
+                warn_if_lossy(put._typed)
         self._is_used = True
         encoded = (*call.request.then, *call.request.otherwise)
         leased = [
@@ -134,11 +130,9 @@ class Txn:
         keys = [getattr(operation, "key", b"") for operation in taken]
         return txn_result_from(response, keys, self._namespace.prefix)
 
-    def _check_replacements(self) -> None:
-        """Check each put of a key that a comparison shows to have been read. Revision 0 is a missing key."""
-        puts = [put for put in (*self._then, *self._otherwise) if isinstance(put, Put)]
-        for compare in self._compares:
-            if compare.subject in ("revision", "value") and compare.operand:
-                for put in puts:
-                    if put.key == compare.key:
-                        check_replacement(put.key, compare.operand, put.value, put._classes)
+    def _compares_content(self, key: bytes) -> bool:
+        """Return True if a comparison shows that the caller has read the key. Revision 0 is a missing key."""
+        return any(
+            compare.key == key and compare.subject in ("revision", "value") and compare.operand
+            for compare in self._compares
+        )

@@ -7,7 +7,6 @@ import copy
 import json
 import math
 import pickle
-import re
 import subprocess
 import sys
 import uuid
@@ -32,7 +31,7 @@ from pydantic import (
 from pydantic.alias_generators import to_camel
 
 import kvclient
-from kvclient import Get, InvalidArgument, InvalidJson, Key, Put, _decodings
+from kvclient import Get, InvalidArgument, InvalidJson, Key, Put
 
 
 @dataclass
@@ -62,12 +61,6 @@ JAM = {"name": "jam", "count": 1, "price": 5}
 OWNER = {"name": "ada", "count": 1, "email": "ada@example.org"}
 NEWER_CART = {"owner": OWNER, "items": [TEA, JAM], "saved": {"later": TEA}, "coupon": {"code": "X"}}
 """A cart that a newer program has written. `Cart` knows neither prices, emails nor coupons."""
-
-
-@pytest.fixture(autouse=True)
-def new_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Forget the decodings of earlier tests, which use the same keys and values."""
-    monkeypatch.setattr(_decodings, "RECENT", _decodings.Decodings())
 
 
 @pytest.mark.parametrize("value", [ADA, Cart(Item("ada"), [Item("tea", 2)])], ids=["model", "dataclass"])
@@ -442,18 +435,15 @@ async def put_in_transaction(kv: kvclient.AsyncClient, _old: Any, new: Any) -> N
         t.put("k", json=new)
 
 
-CONDITIONAL_PUTS = {
+READ_MODIFY_WRITES = {
     "put": lambda kv, old, new: kv.put("k", json=new, if_revision=old.revision),
     "batch": lambda kv, old, new: kv.batch().put("k", json=new, if_revision=old.revision).run(),
     "then": lambda kv, old, new: kv.txn().if_(Key("k").value == old.value).then(Put("k", json=new)).commit(),
     "else": lambda kv, old, new: (
         kv.txn().if_(Key("k").revision != old.revision).else_(Put("k", json=new)).commit()
     ),
+    "transaction": put_in_transaction,
 }
-READ_MODIFY_WRITES = {**CONDITIONAL_PUTS, "transaction": put_in_transaction}
-on_each_conditional_put = pytest.mark.parametrize(
-    "write", CONDITIONAL_PUTS.values(), ids=list(CONDITIONAL_PUTS)
-)
 on_each_write = pytest.mark.parametrize("write", READ_MODIFY_WRITES.values(), ids=list(READ_MODIFY_WRITES))
 
 
@@ -520,143 +510,6 @@ async def test_conditional_put_of_an_open_model_keeps_newer_fields(kv: kvclient.
     old = await kv.get("k")
     await kv.put("k", json=old.json(OpenItem).model_copy(update={"name": "oil"}), if_revision=old.revision)
     assert (await kv.get("k")).json() == {**TEA, "name": "oil"}
-
-
-class Named(TypedDict):
-    name: str
-
-
-class Basket(TypedDict):
-    name: str
-    items: list[Counted]
-
-
-class Counted(TypedDict):
-    count: int
-
-
-class Ignoring(BaseModel, extra="ignore"):
-    name: str
-    items: list[Item] = []
-
-
-@with_config(extra="ignore")
-class IgnoringDict(TypedDict):
-    name: str
-
-
-class Doubling(BaseModel):
-    count: int
-
-    @computed_field
-    def twice(self) -> int:
-        return 2 * self.count
-
-
-class Renaming(BaseModel):
-    first: str
-
-    @model_validator(mode="before")
-    @classmethod
-    def split(cls, data: Any) -> Any:
-        return {"first": data["name"].split()[0]} if "name" in data else data
-
-
-class Counting(BaseModel, extra="allow"):
-    @model_validator(mode="after")
-    def has_few_fields(self) -> Counting:
-        assert len(self.model_extra) < 9  # type: ignore[arg-type]
-        return self
-
-
-@on_each_conditional_put
-@pytest.mark.parametrize(
-    ("stored", "model", "convert", "path"),
-    [
-        (TEA, Item, copy.copy, "price"),
-        (TEA, Item, asdict, "price"),
-        (TEA, Named, dict, "count"),
-        (TEA, OpenDataclass, copy.copy, "name"),
-        ([TEA], list[Item], list, "*.price"),
-        ({"name": "a", "items": [{"count": 1, "name": "b"}]}, Basket, dict, "items.*.name"),
-        ({"name": "a", "items": [TEA], "retired": 1}, Ignoring, copy.copy, "items.*.price"),
-        ([{"name": "a"}, {"count": 1, "name": "b"}], tuple[Named, Counted], list, "*.name"),
-    ],
-)
-async def test_conditional_put_refuses_to_drop_what_its_model_has_skipped(
-    kv: kvclient.AsyncClient, write: Any, stored: Any, model: Any, convert: Any, path: str
-) -> None:
-    app = kv.namespace("app/")
-    await app.put("k", json=stored)
-    old = await app.get("k")
-    with pytest.raises(InvalidArgument, match=rf"'k'.*field {re.escape(path)},.*update"):
-        await write(app, old, convert(old.json(model)))
-    assert (await app.get("k")).revision == old.revision
-
-
-@pytest.mark.filterwarnings("error")
-@on_each_conditional_put
-@pytest.mark.parametrize(
-    ("stored", "model"),
-    [
-        ({"name": "tea", "count": 1}, Item),
-        ({"full_name": "Ada"}, User),
-        ({"name": "a", "retired": {"price": 1}}, Ignoring),
-        (TEA, IgnoringDict),
-        (TEA, OpenItem),
-        (TEA, Counting),
-        ({}, Counting),
-        ({"count": 1, "twice": 2}, Doubling),
-        ({"name": "Ada Lovelace"}, Renaming),
-        ([{"name": "a"}, {"count": 1}], list[Named | Counted]),
-    ],
-)
-async def test_conditional_put_without_an_unintended_loss_is_stored_without_a_warning(
-    kv: kvclient.AsyncClient, write: Any, stored: Any, model: Any
-) -> None:
-    await kv.put("k", json=stored)
-    old = await kv.get("k")
-    await write(kv, old, old.json(model))
-    new = await kv.get("k")
-    assert new.revision > old.revision
-    assert new.json(model) == old.json(model)
-
-
-async def test_conditional_put_knows_the_decodings_of_every_kind_of_read(kv: kvclient.AsyncClient) -> None:
-    written = {key: await kv.put(key, json=TEA) for key in ("range", "transaction")}
-    [item.json(Named) async for item in kv.range(prefix="range")]
-    async with kv.transaction() as t:
-        (await t.get("transaction")).json(Named)
-    for key, result in written.items():
-        with pytest.raises(InvalidArgument, match="field count"):
-            await kv.compare_and_set(key, '{"name": "oil"}', result.revision)
-
-
-@pytest.mark.filterwarnings("error")
-async def test_partial_decoding_does_not_prevent_a_deliberate_removal(kv: kvclient.AsyncClient) -> None:
-    async def read(stored: Any, partial_model: Any) -> kvclient.Value:
-        await kv.put("k", json=stored)
-        (old := await kv.get("k")).json(partial_model)
-        return old
-
-    old = await read(TEA, Named)
-    await kv.put("k", json={"name": "tea", "count": 1}, if_revision=old.revision)
-    old = await read([TEA], list[Item])
-    old.json(list[PricedItem])
-    await kv.put("k", json=[PricedItem("oil")], if_revision=old.revision)
-    old = await read([TEA, JAM], list[Item])
-    await kv.put("k", json=[replace(old.json(list[PricedItem])[0], price=4)], if_revision=old.revision)
-    await read(TEA, Item)
-    await kv.update("k", dict, lambda item: item.__delitem__("price"))
-    assert (await kv.get("k")).json() == {"name": "tea", "count": 1}
-
-
-def test_decodings_are_kept_for_one_to_two_generations() -> None:
-    decodings = _decodings.Decodings()
-    quarter = bytes(_decodings.GENERATION_SIZE_BYTES // 4)
-    for revision in range(1, 10):
-        decodings.add(b"k", revision, quarter, Item)
-    assert [revision for revision in range(1, 10) if decodings.find(b"k", revision)] == [5, 6, 7, 8, 9]
 
 
 class Tag(BaseModel, frozen=True):
