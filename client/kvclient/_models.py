@@ -13,6 +13,8 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
+import os
+import warnings
 from collections import Counter, deque
 from collections.abc import Iterator
 from contextlib import suppress
@@ -89,11 +91,39 @@ def _unknown_names(model: Any, text: bytes | str) -> set[Any]:
         _validate(model, text, extra="forbid")
     except pydantic.ValidationError as error:
         return {found["loc"][-1] for found in error.errors() if found["type"] in _UNKNOWN_FIELD_ERRORS}
+    except AttributeError, TypeError:
+        # A validator of a model with extra="allow" has used `model_extra`, which is None in this mode.
+        return set(_lost_names(json.loads(text), _dump(model, _validate(model, text)), set()))
     return set()
 
 
 def decode(key: bytes, value: bytes, model: Any) -> Any:
-    """Return a stored value as an instance of `model`, or raise `InvalidJson`."""
+    """Return a stored value as an instance of `model`, or raise `InvalidJson`.
+
+    A put warns about a class that drops newer fields, but it cannot recognize a TypedDict, which is a plain
+    dict. This function therefore warns when a TypedDict skips a key.
+    """
+    decoded = _decode(key, value, model)
+    if not is_typed(decoded) and _has_lossy_typed_dict(model) and (unknown := _unknown_names(model, value)):
+        lost = _lost_names(json.loads(value), _dump(model, decoded), unknown)
+        if (name := next((name for name in lost if name in unknown), "")) and not lossy_class(decoded):
+            warnings.warn(
+                f"{_name(model)} has skipped the stored key {name}, so a put of the result would drop it. "
+                "To keep such keys, use update(key, Model, change), or give each TypedDict pydantic's "
+                'configuration extra="allow". To skip them without this warning, use extra="ignore".',
+                RuntimeWarning,
+                skip_file_prefixes=(os.path.dirname(__file__) + os.sep,),
+            )
+    return decoded
+
+
+@lru_cache(maxsize=1_024)
+def _has_lossy_typed_dict(model: Any) -> bool:
+    kinds = [schema.get("cls") for schema in _schemas(model, "typed-dict")]
+    return any("extra" not in getattr(kind, "__pydantic_config__", {}) for kind in kinds)
+
+
+def _decode(key: bytes, value: bytes, model: Any) -> Any:
     if isinstance(model, pydantic.BaseModel | str | dict | list):
         raise InvalidArgument(f"model: expected a class, got an instance of {type(model).__name__}")
     try:
@@ -319,7 +349,7 @@ class _Reading:
 
     def __init__(self, key: bytes, stored: bytes, model: Any) -> None:
         self.model = model
-        self.value = decode(key, stored, model)
+        self.value = _decode(key, stored, model)
         self.unknown: dict[int, dict[str, Any]] = {}
         """The unknown fields of the objects inside the value, by their `id`."""
         self.of_root: dict[str, Any] = {}

@@ -512,6 +512,57 @@ async def test_conditional_put_of_an_open_model_keeps_newer_fields(kv: kvclient.
     assert (await kv.get("k")).json() == {**TEA, "name": "oil"}
 
 
+class Named(TypedDict):
+    name: str
+
+
+class Counted(TypedDict):
+    count: int
+
+
+@with_config(extra="ignore")
+class NameOnly(TypedDict):
+    name: str
+
+
+@pytest.mark.parametrize(("stored", "model"), [(TEA, Named), ({"later": [TEA]}, dict[str, list[Named]])])
+async def test_typed_dict_warns_when_it_skips_a_stored_key(
+    kv: kvclient.AsyncClient, stored: Any, model: Any
+) -> None:
+    await kv.put("k", json=stored)
+    with pytest.warns(RuntimeWarning, match="Named.* skipped the stored key count.*update") as caught:
+        (await kv.get("k")).json(model)
+    assert [warning.filename for warning in caught] == [__file__]
+
+
+@pytest.mark.filterwarnings("error")
+async def test_typed_dict_that_is_complete_configured_or_tracked_does_not_warn(
+    kv: kvclient.AsyncClient,
+) -> None:
+    await kv.put_many({"k": TEA, "union": [{"name": "tea"}, {"count": 1}]}, as_json=True)
+    assert (await kv.get("union")).json(list[Named | Counted]) == [{"name": "tea"}, {"count": 1}]
+    assert (await kv.get("k")).json(NameOnly) == {"name": "tea"}
+    await kv.update("k", Named, lambda item: item.update(name="oil"))
+    old = await kv.get("k")
+    await kv.put("k", json=old.json(OpenProduct), if_revision=old.revision)
+    assert (await kv.get("k")).json() == {**TEA, "name": "oil"}
+
+
+class FewExtras(BaseModel, extra="allow"):
+    visits: int = 0
+
+    @model_validator(mode="after")
+    def has_few_extra_fields(self) -> FewExtras:
+        assert len(self.model_extra) < 9  # type: ignore[arg-type]
+        return self
+
+
+async def test_validator_can_use_the_extra_fields_when_there_are_none(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json=FewExtras())
+    await kv.update("k", FewExtras, lambda few: setattr(few, "visits", 1))
+    assert (await kv.get("k")).json() == {"visits": 1}
+
+
 class Tag(BaseModel, frozen=True):
     name: str
 
