@@ -105,22 +105,27 @@ def decode(key: bytes, value: bytes, model: Any) -> Any:
     """
     decoded = _decode(key, value, model)
     if not is_typed(decoded) and _has_lossy_typed_dict(model) and (unknown := _unknown_names(model, value)):
-        lost = _lost_names(json.loads(value), _dump(model, decoded), unknown)
-        if (name := next((name for name in lost if name in unknown), "")) and not lossy_class(decoded):
-            warnings.warn(
-                f"{_name(model)} has skipped the stored key {name}, so a put of the result would drop it. "
-                "To keep such keys, use update(key, Model, change), or give each TypedDict pydantic's "
-                'configuration extra="allow". To skip them without this warning, use extra="ignore".',
-                RuntimeWarning,
-                skip_file_prefixes=(os.path.dirname(__file__) + os.sep,),
-            )
+        # Each member of a union also reports the keys of the other members.
+        declared = {name for schema in _schemas(model, "typed-dict") for name in schema["fields"]}
+        warnings.warn(
+            f"{_name(model)} has skipped the stored key {min(unknown - declared or unknown, key=str)}, so a "
+            "put of the result would drop it. To keep such keys, use update(key, Model, change), or give the "
+            'TypedDict pydantic\'s configuration extra="allow". To skip them silently, use extra="ignore".',
+            RuntimeWarning,
+            skip_file_prefixes=(os.path.dirname(__file__) + os.sep,),
+        )
     return decoded
 
 
 @lru_cache(maxsize=1_024)
 def _has_lossy_typed_dict(model: Any) -> bool:
-    kinds = [schema.get("cls") for schema in _schemas(model, "typed-dict")]
-    return any("extra" not in getattr(kind, "__pydantic_config__", {}) for kind in kinds)
+    """Return True if a type has a TypedDict, and none of its classes configures `extra` or `extra_items`."""
+    schemas = [schema for kind in ("typed-dict", "model", "dataclass") for schema in _schemas(model, kind)]
+    is_configured = any(
+        "extra_fields_behavior" in schema.get("config", {}) or schema.get("extra_behavior") == "allow"
+        for schema in schemas
+    )
+    return bool(_schemas(model, "typed-dict")) and not is_configured
 
 
 def _decode(key: bytes, value: bytes, model: Any) -> Any:

@@ -525,12 +525,32 @@ class NameOnly(TypedDict):
     name: str
 
 
-@pytest.mark.parametrize(("stored", "model"), [(TEA, Named), ({"later": [TEA]}, dict[str, list[Named]])])
+class InheritedNameOnly(NameOnly):
+    pass
+
+
+class Delivery(TypedDict):
+    item: Item
+
+
+class ReadOnlyName(TypedDict):
+    name: Annotated[str, AfterValidator(lambda name: object())]
+
+
+@pytest.mark.parametrize(
+    ("stored", "model"),
+    [
+        (TEA, Named),
+        (TEA, ReadOnlyName),
+        ({"later": [TEA]}, dict[str, list[Named]]),
+        ({"item": {"name": "tea"}, "count": 1}, Delivery),
+    ],
+)
 async def test_typed_dict_warns_when_it_skips_a_stored_key(
     kv: kvclient.AsyncClient, stored: Any, model: Any
 ) -> None:
     await kv.put("k", json=stored)
-    with pytest.warns(RuntimeWarning, match="Named.* skipped the stored key count.*update") as caught:
+    with pytest.warns(RuntimeWarning, match="skipped the stored key count.*update") as caught:
         (await kv.get("k")).json(model)
     assert [warning.filename for warning in caught] == [__file__]
 
@@ -541,7 +561,9 @@ async def test_typed_dict_that_is_complete_configured_or_tracked_does_not_warn(
 ) -> None:
     await kv.put_many({"k": TEA, "union": [{"name": "tea"}, {"count": 1}]}, as_json=True)
     assert (await kv.get("union")).json(list[Named | Counted]) == [{"name": "tea"}, {"count": 1}]
-    assert (await kv.get("k")).json(NameOnly) == {"name": "tea"}
+    assert (
+        (await kv.get("k")).json(NameOnly) == (await kv.get("k")).json(InheritedNameOnly) == {"name": "tea"}
+    )
     await kv.update("k", Named, lambda item: item.update(name="oil"))
     old = await kv.get("k")
     await kv.put("k", json=old.json(OpenProduct), if_revision=old.revision)
