@@ -6,6 +6,7 @@ Invariants:
 - A typed value is stored only if its own type can read it back.
 - In a transaction, a stored field that the type does not know stays with the object that was read from it. If
   that cannot be ensured, the write fails.
+- Elsewhere, a read warns about each unknown field that pydantic reports, unless its class configures `extra`.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from functools import lru_cache
 from itertools import product
 from typing import Any, get_origin
 
+from kvclient._declarations import Alias, Declaration, Declarations, Path
 from kvclient.errors import InvalidArgument, InvalidJson
 from kvclient.types import is_typed
 
@@ -37,6 +39,7 @@ if tuple(map(int, pydantic.VERSION.split(".")[:2])) < (2, 12):
     raise ImportError(f"Typed values need pydantic 2.12 or newer, but {pydantic.VERSION} is installed.")
 
 _UNKNOWN_FIELD_ERRORS = ("extra_forbidden", "unexpected_keyword_argument")
+_MISMATCH_ERRORS = ("missing", "literal_error")
 _BYTES_ADVICE = 'set both ser_json_bytes and val_json_bytes to "base64" in its configuration'
 _PROBLEMS_SHOWN = 3
 _COLLECTIONS = (list, tuple, set, frozenset, deque)
@@ -85,47 +88,78 @@ def _describe(problems: list[tuple[str, str]]) -> str:
     return "; ".join(shown) + (f"; and {more} more" if more else "")
 
 
-def _unknown_names(model: Any, text: bytes | str) -> set[Any]:
-    """Return the names of the fields in a document, at any depth, that `model` does not declare."""
+@lru_cache(maxsize=1_024)
+def _declarations(model: Any) -> Declarations:
+    return Declarations(_adapter(model).core_schema)
+
+
+def _strict_errors(model: Any, text: bytes | str) -> list[tuple[str, Path]]:
+    """Return the type and the place of each error that a document has if unknown fields are forbidden."""
     try:
         _validate(model, text, extra="forbid")
     except pydantic.ValidationError as error:
-        return {found["loc"][-1] for found in error.errors() if found["type"] in _UNKNOWN_FIELD_ERRORS}
+        found = error.errors(include_url=False, include_context=False, include_input=False)
+        return [(one["type"], one["loc"]) for one in found]
     except AttributeError, TypeError:
         # A validator of a model with extra="allow" has used `model_extra`, which is None in this mode.
-        return set(_lost_names(json.loads(text), _dump(model, _validate(model, text)), set()))
-    return set()
+        return _round_trip_errors(model, text)
+    return []
+
+
+def _round_trip_errors(model: Any, text: bytes | str) -> list[tuple[str, Path]]:
+    """Approximate `_strict_errors` by the names that a round trip loses. Their places are not known."""
+    lost = _lost_names(json.loads(text), _dump(model, _validate(model, text)), set())
+    return [(_UNKNOWN_FIELD_ERRORS[0], (name,)) for name in lost]
+
+
+def _unknown_names(model: Any, text: bytes | str) -> set[Any]:
+    """Return the names of the fields in a document, at any depth, that `model` does not declare."""
+    return {path[-1] for kind, path in _strict_errors(model, text) if kind in _UNKNOWN_FIELD_ERRORS}
 
 
 def decode(key: bytes, value: bytes, model: Any) -> Any:
     """Return a stored value as an instance of `model`, or raise `InvalidJson`.
 
-    A put warns about a class that drops newer fields, but it cannot recognize a TypedDict, which is a plain
-    dict. This function therefore warns when a TypedDict skips a key.
+    This function warns when it skips a stored field. A put cannot do that reliably, because it may receive a
+    plain dict, such as the result of `model_dump()`, and it does not know what its caller has read.
     """
     decoded = _decode(key, value, model)
-    if not is_typed(decoded) and _has_lossy_typed_dict(model) and (unknown := _unknown_names(model, value)):
-        # Each member of a union also reports the keys of the other members.
-        declared = {name for schema in _schemas(model, "typed-dict") for name in schema["fields"]}
-        warnings.warn(
-            f"{_name(model)} has skipped the stored key {min(unknown - declared or unknown, key=str)}, so a "
-            "put of the result would drop it. To keep such keys, use update(key, Model, change), or give the "
-            'TypedDict pydantic\'s configuration extra="allow". To skip them silently, use extra="ignore".',
-            RuntimeWarning,
-            skip_file_prefixes=(os.path.dirname(__file__) + os.sep,),
-        )
+    skipped = {}
+    with suppress(Exception):  # The check runs the application's validators again, and must not fail a read.
+        skipped = _skipped(model, value)
+    for owner, names in skipped.items():
+        # Several members of a union can fit one object, but only the chosen one has skipped anything.
+        if any(type(part) is owner.kind for part in _parts(decoded)):
+            _warn(
+                f"{owner.name} has skipped the stored {'fields' if names[1:] else 'field'} "
+                f"{', '.join(names)}, which a put of the result would drop. To keep unknown fields, write "
+                "with update(key, Model, change). If you only read the value, or accept their loss, give "
+                f'{owner.name} pydantic\'s extra="ignore".'
+            )
     return decoded
 
 
-@lru_cache(maxsize=1_024)
-def _has_lossy_typed_dict(model: Any) -> bool:
-    """Return True if a type has a TypedDict, and none of its classes configures `extra` or `extra_items`."""
-    schemas = [schema for kind in ("typed-dict", "model", "dataclass") for schema in _schemas(model, kind)]
-    is_configured = any(
-        "extra_fields_behavior" in schema.get("config", {}) or schema.get("extra_behavior") == "allow"
-        for schema in schemas
+def _skipped(model: Any, text: bytes) -> dict[Declaration, list[str]]:
+    """Return the stored fields that each class skips without being configured to."""
+    declarations = _declarations(model)
+    if not declarations.is_lossy:
+        return {}
+    errors = _strict_errors(model, text)
+    if not errors and declarations.hides_errors:
+        errors = _round_trip_errors(model, text)
+    if not errors:
+        return {}
+    # A member of a union that does not fit an object also reports the fields of the one that does.
+    rejected = {path[:-1] for kind, path in errors if kind in _MISMATCH_ERRORS}
+    return declarations.skipped(
+        path
+        for kind, path in errors
+        if kind in _UNKNOWN_FIELD_ERRORS and not any(path[:end] in rejected for end in range(1, len(path)))
     )
-    return bool(_schemas(model, "typed-dict")) and not is_configured
+
+
+def _warn(message: str) -> None:
+    warnings.warn(message, RuntimeWarning, skip_file_prefixes=(os.path.dirname(__file__) + os.sep,))
 
 
 def _decode(key: bytes, value: bytes, model: Any) -> Any:
@@ -375,6 +409,27 @@ class _Reading:
             if isinstance(document, dict) and name in document and name not in written:
                 self.of_root[name] = written[name] = document[name]
         self.lost = _lost_names(document, written, flagged)
+        self.overwriting = [
+            alias
+            for alias, content in _conflicts(model, self.value, document)
+            if alias.is_preferred and not _has_member(written, alias.written, content)
+        ]
+        """The aliases whose contents would replace what is stored under their field's own name."""
+
+
+def _conflicts(model: Any, value: Any, document: Any) -> Iterator[tuple[Alias, Any]]:
+    """Yield each alias in a value's document that differs from its field, with the content of that field."""
+    classes = _declarations(model).with_aliases
+    for part, place in _places(value, document) if classes else ():
+        # A nested TypedDict cannot be told from other dicts.
+        if isinstance(place, dict) and (part is value or is_typed(part)):
+            for alias in (alias for found in classes if type(part) is found.kind for alias in found.aliases):
+                if alias.name in place and place.get(alias.written, place[alias.name]) != place[alias.name]:
+                    yield alias, place[alias.written]
+
+
+def _has_member(document: Any, name: str, content: Any) -> bool:
+    return any(isinstance(part, dict) and (name, content) in part.items() for part in _parts(document))
 
 
 def _take_extra(instance: Any, names: set[Any]) -> dict[str, Any]:
@@ -513,6 +568,13 @@ class Readings:
         if own:
             source = next((one for one in own if any(id(part) in objects for part in one.objects)), own[-1])
             lost += source.lost
+            if source.overwriting:
+                alias = source.overwriting[0]
+                raise ValueError(
+                    f"the stored value has different contents under {alias.written} and its alias "
+                    f"{alias.name}, which would overwrite it; merge them with update(key, dict, change), and "
+                    "keep only one name"
+                )
         if own and source.unknown:
             read = {id(part) for reading in readings for part in reading.objects}
             new = [part for part in objects.values() if id(part) not in read and part is not value]
@@ -535,6 +597,14 @@ class Readings:
         if lost:
             raise _could_lose(lost[0])
         _check_unwritten(value, model, document)
+        # Writing the alias too could destroy data, because it may be a fallback or have fields of its own.
+        for alias in dict(_conflicts(source.model if own else model, value, document)):
+            _warn(
+                f"The value has different contents under {alias.written} and its alias {alias.name}. Both "
+                "are kept, so programs that prefer different names miss each other's changes. To rename a "
+                f"field, keep its stored name with Field(alias=...). If {alias.name} is another field, "
+                "declare it in the model. If it is obsolete, remove it with update(key, dict, change)."
+            )
         return document
 
     def check_replacement(self, key: bytes, value: Any, stored: bytes) -> None:

@@ -17,11 +17,14 @@ from datetime import UTC, datetime
 from typing import Annotated, Any, Literal, TypedDict
 
 import pytest
+import typing_extensions
 from pydantic import (
     AfterValidator,
+    AliasChoices,
     BaseModel,
     ConfigDict,
     Field,
+    OnErrorOmit,
     RootModel,
     SecretStr,
     computed_field,
@@ -537,37 +540,216 @@ class ReadOnlyName(TypedDict):
     name: Annotated[str, AfterValidator(lambda name: object())]
 
 
+class Label(BaseModel):
+    name: str
+
+
+class OpenRack(BaseModel, extra="allow"):
+    best: Label | None = None
+    rest: dict[str, list[Label]] = {}
+
+
+class Summary(BaseModel):
+    item: NameOnly
+
+
+class Tree(BaseModel, extra="ignore"):
+    label: Label | None = None
+    children: list[Tree] = []
+
+
+class Opened(BaseModel):
+    kind: Literal["opened"]
+
+
+class Closed(BaseModel):
+    kind: Literal["closed"]
+    count: int = 0
+
+    @computed_field
+    def twice(self) -> int:
+        return 2 * self.count
+
+
+class Ignored(BaseModel, extra="ignore"):
+    kind: Literal["ignored"]
+
+
+EVENT = Annotated[Opened | Closed | Ignored, Field(discriminator="kind")]
+
+
+class LabelWithConstructor(Label):
+    def __init__(self, **fields: Any) -> None:
+        super().__init__(**fields)
+
+
 @pytest.mark.parametrize(
-    ("stored", "model"),
+    ("stored", "model", "owner"),
     [
-        (TEA, Named),
-        (TEA, ReadOnlyName),
-        ({"later": [TEA]}, dict[str, list[Named]]),
-        ({"item": {"name": "tea"}, "count": 1}, Delivery),
+        (TEA, Named, "Named"),
+        (TEA, Label, "Label"),
+        ({"count": 1}, OpenDataclass, "OpenDataclass"),
+        (TEA, ReadOnlyName, "ReadOnlyName"),
+        ([TEA], RootModel[list[Label]], "Label"),
+        ({"later": [TEA]}, dict[str, list[Named]], "Named"),
+        ({"item": {"name": "tea"}, "count": 1}, Delivery, "Delivery"),
+        ({"colour": "red", "rest": {"best": [TEA]}}, OpenRack, "Label"),
+        ({"item": {"name": "tea", "colour": "red"}, "count": 1}, Summary, "Summary"),
+        ({"colour": "red", "children": [{"children": [{"label": TEA}]}]}, Tree, "Label"),
+        ({"kind": "opened", "count": 1}, Closed | Opened, "Opened"),
+        ({"kind": "opened", "count": 1}, EVENT, "Opened"),
+        ({"name": "tea", "count": 1}, LabelWithConstructor, "LabelWithConstructor"),
+        ([{"name": "tea", "count": 1}], list[OnErrorOmit[Label]], "Label"),
     ],
 )
-async def test_typed_dict_warns_when_it_skips_a_stored_key(
-    kv: kvclient.AsyncClient, stored: Any, model: Any
+async def test_read_warns_when_it_skips_a_stored_field(
+    kv: kvclient.AsyncClient, stored: Any, model: Any, owner: str
 ) -> None:
     await kv.put("k", json=stored)
-    with pytest.warns(RuntimeWarning, match="skipped the stored key count.*update") as caught:
+    with pytest.warns(RuntimeWarning, match=f"^{owner} has skipped the stored fields? count,") as caught:
         (await kv.get("k")).json(model)
     assert [warning.filename for warning in caught] == [__file__]
 
 
+async def test_retired_field_does_not_hide_a_newer_one(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json={"name": "ada", "fax": 1, "phone": 2})
+    with pytest.warns(RuntimeWarning, match="fields fax, phone,"):
+        (await kv.get("k")).json(Label)
+
+
+@dataclass
+class Measured:
+    name: str
+    length: int = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.length = len(self.name)
+
+
+class WithExtraItems(typing_extensions.TypedDict, extra_items=int):  # type: ignore[call-arg]
+    name: str
+
+
 @pytest.mark.filterwarnings("error")
-async def test_typed_dict_that_is_complete_configured_or_tracked_does_not_warn(
-    kv: kvclient.AsyncClient,
+@pytest.mark.parametrize(
+    ("stored", "model"),
+    [
+        ([{"name": "tea"}, {"count": 1}], list[Named | Counted]),
+        (TEA, NameOnly),
+        (TEA, InheritedNameOnly),
+        (TEA, OpenItem),
+        (TEA, WithExtraItems),
+        ({"item": TEA}, Summary),
+        ({"colour": "red", "best": {"name": "tea"}}, OpenRack),
+        (Closed(kind="closed").model_dump(), Opened | Closed),
+        ({"kind": "ignored", "count": 1}, EVENT),
+        (TEA, OpenItem | Label),
+        ({"name": "tea"}, LabelWithConstructor),
+        (asdict(Measured("tea")), Measured),
+    ],
+)
+async def test_read_that_is_complete_or_configured_does_not_warn(
+    kv: kvclient.AsyncClient, stored: Any, model: Any
 ) -> None:
-    await kv.put_many({"k": TEA, "union": [{"name": "tea"}, {"count": 1}]}, as_json=True)
-    assert (await kv.get("union")).json(list[Named | Counted]) == [{"name": "tea"}, {"count": 1}]
-    assert (
-        (await kv.get("k")).json(NameOnly) == (await kv.get("k")).json(InheritedNameOnly) == {"name": "tea"}
-    )
+    await kv.put("k", json=stored)
+    (await kv.get("k")).json(model)
+
+
+@pytest.mark.filterwarnings("error")
+async def test_typed_dict_that_is_tracked_or_open_keeps_newer_fields(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json=TEA)
     await kv.update("k", Named, lambda item: item.update(name="oil"))
     old = await kv.get("k")
     await kv.put("k", json=old.json(OpenProduct), if_revision=old.revision)
     assert (await kv.get("k")).json() == {**TEA, "name": "oil"}
+
+
+class OldName(BaseModel):
+    name: str = Field(validation_alias=AliasChoices("name", "full_name"))
+
+
+class OpenOldName(OldName, extra="allow"):
+    pass
+
+
+@dataclass
+class OldNameDataclass:
+    name: Annotated[str, Field(validation_alias=AliasChoices("name", "full_name"))]
+
+
+class OldNameDict(TypedDict):
+    name: Annotated[str, Field(validation_alias=AliasChoices("name", "full_name"))]
+
+
+@pytest.mark.parametrize(
+    ("model", "change"),
+    [
+        (OldName, lambda user: setattr(user, "name", "eve")),
+        (OpenOldName, lambda user: user.model_copy(update={"name": "eve"})),
+        (OldNameDataclass, lambda user: replace(user, name="eve")),
+        (OldNameDict, lambda user: user.update(name="eve")),
+    ],
+)
+async def test_update_warns_when_the_names_of_a_field_disagree_and_keeps_both(
+    kv: kvclient.AsyncClient, model: Any, change: Any
+) -> None:
+    await kv.put("k", json={"name": "ada", "full_name": "ada"})
+    with warnings.catch_warnings(action="error"):
+        await kv.update("k", model, lambda _: None)
+    with pytest.warns(RuntimeWarning, match=r"name and its alias full_name.*Field\(alias=") as caught:
+        await kv.update("k", model, change)
+    assert [warning.filename for warning in caught] == [__file__]
+    assert (await kv.get("k")).json() == {"name": "eve", "full_name": "ada"}
+
+
+class PrefersAlias(BaseModel):
+    name: str = Field(validation_alias=AliasChoices("full_name", "name"))
+
+
+async def test_preferred_alias_does_not_overwrite_another_stored_content(kv: kvclient.AsyncClient) -> None:
+    stored = {"name": "ada", "full_name": "eve"}
+    await kv.put("k", json=stored)
+    with pytest.raises(InvalidArgument, match="different contents under name and its alias full_name"):
+        await kv.update("k", PrefersAlias, lambda _: None)
+    assert (await kv.get("k")).json() == stored
+
+
+async def test_other_member_of_a_union_does_not_block_a_value_with_two_names(
+    kv: kvclient.AsyncClient,
+) -> None:
+    stored = {"name": "ada", "full_name": "eve"}
+    await kv.put("k", json=stored)
+    with pytest.warns(RuntimeWarning, match="name and its alias full_name"):
+        await kv.update("k", OldName | Opened, lambda _: None)
+    assert (await kv.get("k")).json() == stored
+
+
+class Visit(BaseModel):
+    time: datetime = Field(validation_alias="ts")
+
+
+@pytest.mark.filterwarnings("ignore:The value has different contents")
+async def test_preferred_alias_may_differ_from_its_field_in_notation(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json={"ts": "2020-01-02T00:00:00+00:00"})
+    for _ in range(2):
+        await kv.update("k", Visit, lambda _: None)
+    assert (await kv.get("k")).json() == {"ts": "2020-01-02T00:00:00+00:00", "time": "2020-01-02T00:00:00Z"}
+
+
+class Renamed(BaseModel):
+    full_name: str = Field(alias="name")
+    title: str = Field(validation_alias=AliasChoices("title", "name"))
+
+
+@pytest.mark.filterwarnings("error")
+async def test_versions_see_each_others_changes_if_a_renamed_field_keeps_its_stored_name(
+    kv: kvclient.AsyncClient,
+) -> None:
+    await kv.put("k", json=Label(name="a"))
+    for _ in range(2):
+        await kv.update("k", Renamed, lambda new: setattr(new, "full_name", new.full_name + "n"))
+        await kv.update("k", Label, lambda old: setattr(old, "name", old.name + "o"))
+    assert (await kv.get("k")).json() == {"name": "anono", "title": "a"}
 
 
 class FewExtras(BaseModel, extra="allow"):

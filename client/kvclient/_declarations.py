@@ -1,0 +1,143 @@
+"""Describes the classes of a typed value, as its pydantic-core schema declares them.
+
+Only the schema shows the fields, aliases and configuration of models, dataclasses and TypedDicts alike.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+type Path = tuple[str | int, ...]
+"""The keys and indices that lead to a part of a document."""
+
+_FIELD_LISTS = ("model-fields", "dataclass-args", "typed-dict")
+_NOT_VALIDATED = ("definitions", "metadata", "serialization", "default")
+
+
+class Alias(NamedTuple):
+    """A name that a field is read from, but not written to."""
+
+    name: str
+    written: str
+    """The name that the field is written to."""
+    is_preferred: bool
+    """True if pydantic reads this name when a document has both."""
+
+
+@dataclass(eq=False)
+class Declaration:
+    """A model, a dataclass or a TypedDict."""
+
+    name: str
+    kind: type
+    """The class of its instances, which is `dict` for a TypedDict."""
+    is_lossy: bool
+    """True if it drops unknown fields without being configured to."""
+    inner: dict[str | int, list[Declaration]] = field(default_factory=dict)
+    """The outermost classes in each field, under each name of that field."""
+    aliases: list[Alias] = field(default_factory=list)
+    """The other names of its fields, in the order in which pydantic tries them."""
+    derived: set[str | int] = field(default_factory=set)
+    """The names of the fields that it computes. pydantic reports them as unknown."""
+    labels: set[Any] = field(default_factory=set)
+    """The steps that select it from a union in the path of an error: its name and its tags."""
+
+
+class Declarations:
+    """The classes in one type."""
+
+    def __init__(self, schema: Any) -> None:
+        self._definitions = {found["ref"]: found for found in schema.get("definitions", ())}
+        self._by_schema: dict[int, Declaration] = {}
+        self.hides_errors = False
+        """True if the type has a constructor or a fallback that keeps unknown fields from being reported."""
+        self._pending: list[tuple[Declaration, dict[str, Any]]] = []
+        self._outermost = list(dict.fromkeys(self._find(schema)))
+        while self._pending:  # Recursion would limit the number of classes that can refer to each other.
+            self._add_fields(*self._pending.pop())
+        self.is_lossy = any(found.is_lossy for found in self._by_schema.values())
+        self.with_aliases = [found for found in self._by_schema.values() if found.aliases]
+
+    def skipped(self, unknown: Iterable[Path]) -> dict[Declaration, list[str]]:
+        """Return the sorted names of the unknown fields that belong to each lossy class."""
+        found: dict[Declaration, set[str]] = {}
+        for *steps, name in unknown:
+            owners = self._outermost
+            for step in steps:
+                # A step that is neither a label nor a field is an index or a dict key.
+                owners = (
+                    [owner for owner in owners if len(owners) > 1 and step in owner.labels]
+                    or [inner for owner in owners for inner in owner.inner.get(step, ())]
+                    or owners
+                )
+            for owner in owners:
+                if owner.is_lossy and name not in owner.derived:
+                    found.setdefault(owner, set()).add(str(name))
+        return {owner: sorted(names) for owner, names in found.items()}
+
+    def _find(self, schema: Any, followed: frozenset[str] = frozenset()) -> Iterator[Declaration]:
+        """Yield the outermost classes in a part of the schema."""
+        match schema:
+            case {"type": "model" | "dataclass" | "typed-dict"} if not schema.get("root_model"):
+                yield self._by_schema.get(id(schema)) or self._declare(schema)
+            case {"type": "definition-ref", "schema_ref": reference}:
+                if reference not in followed:
+                    yield from self._find(self._definitions.get(reference), followed | {reference})
+            case {"type": "tagged-union", "choices": choices}:
+                for tag, choice in choices.items():
+                    for found in self._find(choice, followed):
+                        found.labels |= {tag, getattr(tag, "value", tag)}
+                        yield found
+            case {"type": str()}:
+                self.hides_errors |= schema.get("on_error", "raise") != "raise"
+                yield from self._find([schema[key] for key in schema if key not in _NOT_VALIDATED], followed)
+            case list() | tuple():
+                for part in schema:
+                    yield from self._find(part, followed)
+
+    def _declare(self, schema: dict[str, Any]) -> Declaration:
+        body = schema
+        while body and body["type"] not in _FIELD_LISTS:
+            body = body.get("schema", {})
+        extra = schema.get("config", {}).get("extra_fields_behavior")
+        if schema["type"] == "dataclass":
+            # pydantic does not write the extra fields of a dataclass, even with extra="allow".
+            is_lossy = extra not in ("ignore", "forbid")
+        else:  # A TypedDict with `extra_items` keeps its unknown keys without a configuration.
+            is_lossy = extra is None and schema.get("extra_behavior") != "allow"
+        kind = schema.get("cls", dict)
+        declared = Declaration(kind.__name__, dict if schema["type"] == "typed-dict" else kind, is_lossy)
+        declared.labels.add(declared.name)
+        self._by_schema[id(schema)] = declared
+        self.hides_errors |= schema.get("custom_init", False)
+
+        for found in body.get("computed_fields", ()):
+            declared.derived |= {found["property_name"], found.get("alias", found["property_name"])}
+        of_dataclass = getattr(kind, "__dataclass_fields__", {})
+        declared.derived |= {name for name, found in of_dataclass.items() if not found.init}
+        fields = body.get("fields", {})
+        self._pending.append(
+            (declared, {found["name"]: found for found in fields} if isinstance(fields, list) else fields)
+        )
+        return declared
+
+    def _add_fields(self, declared: Declaration, fields: dict[str, Any]) -> None:
+        written = {name: found.get("serialization_alias", name) for name, found in fields.items()}
+        taken = {*written.values(), *declared.derived}
+        for name, found in fields.items():
+            inner = list(dict.fromkeys(self._find(found["schema"])))
+            is_preferred = True
+            for first, *rest in dict.fromkeys([*_paths(found.get("validation_alias")), (name,)]):
+                declared.inner.setdefault(first, []).extend(inner)
+                is_preferred &= first != written[name]
+                if not rest and first not in taken:
+                    declared.aliases.append(Alias(str(first), written[name], is_preferred))
+
+
+def _paths(alias: Any) -> list[Path]:
+    """Return the paths of a field's `validation_alias`, which is a name, a path or a list of paths."""
+    if not isinstance(alias, list):
+        return [(alias,)] if alias else []
+    return [tuple(path) for path in alias] if isinstance(alias[0], list) else [tuple(alias)]
