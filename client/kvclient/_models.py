@@ -421,7 +421,7 @@ def _conflicts(model: Any, value: Any, document: Any) -> Iterator[tuple[Alias, A
     """Yield each alias in a value's document that differs from its field, with the content of that field."""
     classes = _declarations(model).with_aliases
     for part, place in _places(value, document) if classes else ():
-        # A nested TypedDict cannot be told from other dicts.
+        # A nested TypedDict is indistinguishable from other dicts.
         if isinstance(place, dict) and (part is value or is_typed(part)):
             for alias in (alias for found in classes if type(part) is found.kind for alias in found.aliases):
                 if alias.name in place and place.get(alias.written, place[alias.name]) != place[alias.name]:
