@@ -6,6 +6,7 @@ Invariants:
 - A typed value is stored only if its own type can read it back.
 - In a transaction, a stored field that the type does not know stays with the object that was read from it. If
   that cannot be ensured, the write fails.
+- A transaction warns when it writes a field under another name than the one that it was read from.
 - Elsewhere, a read warns about each unknown field that pydantic reports, unless its class configures `extra`.
 """
 
@@ -415,17 +416,27 @@ class _Reading:
             if alias.is_preferred and not _has_member(written, alias.written, content)
         ]
         """The aliases whose contents would replace what is stored under their field's own name."""
+        stored_aliases = _aliases(model, self.value, document)
+        self.renamed = {alias: None for alias, place in stored_aliases if alias.written not in place}
+        """The aliases of the fields that are not stored under their own names yet, as an ordered set."""
 
 
 def _conflicts(model: Any, value: Any, document: Any) -> Iterator[tuple[Alias, Any]]:
     """Yield each alias in a value's document that differs from its field, with the content of that field."""
+    for alias, place in _aliases(model, value, document):
+        if place.get(alias.written, place[alias.name]) != place[alias.name]:
+            yield alias, place[alias.written]
+
+
+def _aliases(model: Any, value: Any, document: Any) -> Iterator[tuple[Alias, dict[str, Any]]]:
+    """Yield each alias that occurs in a value's document, with the object that contains it."""
     classes = _declarations(model).with_aliases
     for part, place in _places(value, document) if classes else ():
         # A nested TypedDict is indistinguishable from other dicts.
         if isinstance(place, dict) and (part is value or is_typed(part)):
             for alias in (alias for found in classes if type(part) is found.kind for alias in found.aliases):
-                if alias.name in place and place.get(alias.written, place[alias.name]) != place[alias.name]:
-                    yield alias, place[alias.written]
+                if alias.name in place:
+                    yield alias, place
 
 
 def _has_member(document: Any, name: str, content: Any) -> bool:
@@ -598,6 +609,12 @@ class Readings:
             raise _could_lose(lost[0])
         _check_unwritten(value, model, document)
         # Writing the alias too could destroy data, because it may be a fallback or have fields of its own.
+        for alias in source.renamed if own else ():
+            _warn(
+                f"This write puts the stored field {alias.name} under the name {alias.written}, so programs "
+                f"that only know {alias.name} will miss its changes. While such programs run, keep the "
+                "stored name with Field(alias=...). If none is left, the warning ends with the migration."
+            )
         for alias in dict(_conflicts(source.model if own else model, value, document)):
             _warn(
                 f"The value has different contents under {alias.written} and its alias {alias.name}. Both "

@@ -702,6 +702,26 @@ async def test_update_warns_when_the_names_of_a_field_disagree_and_keeps_both(
     assert (await kv.get("k")).json() == {"name": "eve", "full_name": "ada"}
 
 
+class Team(BaseModel):
+    members: list[OldName]
+
+
+@pytest.mark.parametrize("model", [OldName, OpenOldName, OldNameDataclass, OldNameDict, Team])
+async def test_update_warns_when_it_moves_a_field_to_another_name(
+    kv: kvclient.AsyncClient, model: Any
+) -> None:
+    def document(field: str) -> Any:
+        return {"members": [{field: "ada"}, {field: "eve"}]} if model is Team else {field: "ada"}
+
+    await kv.put("k", json=document("full_name"))
+    with pytest.warns(RuntimeWarning, match=r"field full_name under the name name.*Field\(alias=") as caught:
+        await kv.update("k", model, lambda _: None)
+    assert [warning.filename for warning in caught] == [__file__]
+    assert (await kv.get("k")).json() == document("name")
+    with warnings.catch_warnings(action="error"):
+        await kv.update("k", model, lambda _: None)
+
+
 class PrefersAlias(BaseModel):
     name: str = Field(validation_alias=AliasChoices("full_name", "name"))
 
@@ -728,7 +748,7 @@ class Visit(BaseModel):
     time: datetime = Field(validation_alias="ts")
 
 
-@pytest.mark.filterwarnings("ignore:The value has different contents")
+@pytest.mark.filterwarnings("ignore:The value has different contents", "ignore:This write puts the stored")
 async def test_preferred_alias_may_differ_from_its_field_in_notation(kv: kvclient.AsyncClient) -> None:
     await kv.put("k", json={"ts": "2020-01-02T00:00:00+00:00"})
     for _ in range(2):
