@@ -10,14 +10,15 @@ import shutil
 import tempfile
 import tomllib
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import kvclient
-from kvctl.playground.cluster import Playground, free_base_port
+from kvctl.playground.cluster import UP_TIMEOUT_S, Playground, free_base_port
+from kvctl.playground.daemons import reserved_base_port
 from kvctl.playground.files import NODES_MAX
 from kvctl.remote.faults import FaultClient
 from tests.support import harness
@@ -95,22 +96,26 @@ def start_cluster(
     temporary. With `etcd`, the nodes serve the keyspace `default` at `Playground.etcd_endpoints`.
     """
     root = directory or Path(tempfile.mkdtemp(prefix="kvnode-test-"))
-    playground = create_cluster(
-        root / "cluster", nodes, shards, settings, transport, command=command, etcd=etcd
-    )
-    try:
-        prepare(playground)
-        playground.up()
-        if etcd:
-            playground.create_keyspace()
-        yield playground
-    except BaseException:
-        harness.print_logs(playground)
-        raise
-    finally:
-        playground.down(timeout_s=5)
-        if directory is None:
-            shutil.rmtree(root)
+    # The first campaign follows a whole election timeout, and fails if the other voters have started later.
+    elections_s = 2 * (settings or {}).get("election.timeout_ms_max", 0) / 1000
+    # A test that keeps the files may start the nodes again, so their ports stay reserved.
+    with nullcontext(None) if directory else reserved_base_port(NODES_MAX) as port:
+        playground = create_cluster(
+            root / "cluster", nodes, shards, settings, transport, base_port=port, command=command, etcd=etcd
+        )
+        try:
+            prepare(playground)
+            playground.up(UP_TIMEOUT_S + elections_s)
+            if etcd:
+                playground.create_keyspace()
+            yield playground
+        except BaseException:
+            harness.print_logs(playground)
+            raise
+        finally:
+            playground.down(timeout_s=5)
+            if directory is None:
+                shutil.rmtree(root)
 
 
 @pytest.fixture(scope="module")

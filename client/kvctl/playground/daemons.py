@@ -20,6 +20,7 @@ from pathlib import Path
 
 from kvctl.playground import process
 from kvctl.playground.files import (
+    ETCD_PORTS,
     HOST,
     NODES_MAX,
     ClusterRecord,
@@ -37,8 +38,11 @@ DAEMON = (sys.executable, "-m", "kvnode", "run", "--config", "{config}")
 
 CHECK = (sys.executable, "-m", "kvnode", "config", "check", "--settings-only", "--config", "{config}")
 CHECK_TIMEOUT_S = 30.0
-PORTS = range(17_000, 32_000, NODES_MAX + 1)
-"""The first ports of the blocks from which `reserved_base_port` chooses, below the ephemeral range."""
+PORTS = range(17_000, 17_000 + len(ETCD_PORTS), NODES_MAX + 1)
+"""The first ports of the blocks from which `reserved_base_port` chooses, below the ephemeral range.
+
+In a wider range, two blocks would prefer the same ports for etcd's API.
+"""
 _reservations = ExitStack()
 """The reservations that last until this process exits."""
 atexit.register(_reservations.close)

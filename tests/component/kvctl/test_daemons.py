@@ -11,7 +11,7 @@ import pytest
 from kvctl.playground import daemons, process
 from kvctl.playground.cluster import Playground, PlaygroundError
 from kvctl.playground.daemons import free_base_port
-from kvctl.playground.files import NODES_MAX, PlaygroundFiles, ProcessId
+from kvctl.playground.files import NODES_MAX, PlaygroundFiles, ProcessId, etcd_addresses_for, new_record
 from kvctl.playground.process import ProcessState
 from tests.support.harness import until
 
@@ -170,6 +170,13 @@ def test_reserved_port_is_not_chosen_again_until_it_is_released(monkeypatch: pyt
     with daemons.reserved_base_port(0), pytest.raises(PlaygroundError, match="could not find"):
         free_base_port(0)
     assert free_base_port(0) == port
+
+
+def test_reserved_blocks_prefer_different_etcd_ports() -> None:
+    """An etcd port looks free while its node starts, so only the reservation keeps other clusters off it."""
+    records = [new_record(NODES_MAX, base, 1) for base in daemons.PORTS]
+    preferred = [next(etcd_addresses_for(record, name)) for record in records for name in record.nodes]
+    assert len(set(preferred)) == len(preferred)
 
 
 def test_free_base_port_stays_reserved(monkeypatch: pytest.MonkeyPatch) -> None:
