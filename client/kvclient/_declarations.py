@@ -24,6 +24,8 @@ class Alias(NamedTuple):
     """The name that the field is written to."""
     is_preferred: bool
     """True if pydantic reads this name when a document has both."""
+    is_attribute: bool
+    """True if this is the field's name in Python, which `model_dump()` uses."""
 
 
 @dataclass(eq=False)
@@ -133,7 +135,7 @@ class Declarations:
                 declared.inner.setdefault(first, []).extend(inner)
                 is_preferred &= first != written[name]
                 if not rest and first not in taken:
-                    declared.aliases.append(Alias(str(first), written[name], is_preferred))
+                    declared.aliases.append(Alias(str(first), written[name], is_preferred, first == name))
 
 
 def _paths(alias: Any) -> list[Path]:

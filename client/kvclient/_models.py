@@ -128,6 +128,8 @@ def decode(key: bytes, value: bytes, model: Any) -> Any:
     skipped = {}
     with suppress(Exception):  # The check runs the application's validators again, and must not fail a read.
         skipped = _skipped(model, value)
+    if any({alias.name, alias.written} & {*skipped[owner]} for owner in skipped for alias in owner.aliases):
+        _warn_of_conflicts(model, decoded, json.loads(value))
     for owner, names in skipped.items():
         # Several members of a union can fit one object, but only the chosen one has skipped anything.
         if any(type(part) is owner.kind for part in _parts(decoded)):
@@ -406,41 +408,63 @@ class _Reading:
         written = _dump(model, self.value)
         _attach(self.value, written, self.unknown)
         self.of_root = self.unknown.pop(id(self.value), {})
+        self.renamed: dict[Alias, None] = {}
+        """The aliases of the fields that are not stored under their own names yet, as an ordered set."""
+        self.overwriting: list[Alias] = []
+        """The aliases whose contents would replace what is stored under their field's own name."""
+        self._resolve_aliases(document, written)
         for name in _lost_names(document, written, flagged):
             if isinstance(document, dict) and name in document and name not in written:
                 self.of_root[name] = written[name] = document[name]
         self.lost = _lost_names(document, written, flagged)
-        self.overwriting = [
-            alias
-            for alias, content in _conflicts(model, self.value, document)
-            if alias.is_preferred and not _has_member(written, alias.written, content)
-        ]
-        """The aliases whose contents would replace what is stored under their field's own name."""
-        stored_aliases = _aliases(model, self.value, document)
-        self.renamed = {alias: None for alias, place in stored_aliases if alias.written not in place}
-        """The aliases of the fields that are not stored under their own names yet, as an ordered set."""
+
+    def _resolve_aliases(self, stored: Any, written: Any) -> None:
+        """Classify the aliases in `stored`, and rename the fields that it has under their Python names.
+
+        Any other alias may be a fallback to another field, so it is kept unless its content moves unchanged.
+        """
+        if not _declarations(self.model).with_aliases:
+            return
+        targets = {id(part): place for part, place in _places(self.value, written) if isinstance(place, dict)}
+        # The walk enters a field only after it has been renamed, and so finds the aliases inside it too.
+        for alias, part, place in _aliases(self.model, self.value, stored):
+            target = targets.get(id(part), {})
+            if alias.written in place:
+                kept = (place[alias.name], target.get(alias.written))
+                if alias.is_preferred and place[alias.written] not in kept:
+                    self.overwriting.append(alias)
+            elif alias.written in target and alias.name not in target:
+                self.renamed[alias] = None
+                if alias.is_attribute:
+                    for name in list(place):  # `_places` relies on the order of a dataclass's fields.
+                        place[alias.written if name == alias.name else name] = place.pop(name)
 
 
-def _conflicts(model: Any, value: Any, document: Any) -> Iterator[tuple[Alias, Any]]:
-    """Yield each alias in a value's document that differs from its field, with the content of that field."""
-    for alias, place in _aliases(model, value, document):
-        if place.get(alias.written, place[alias.name]) != place[alias.name]:
-            yield alias, place[alias.written]
-
-
-def _aliases(model: Any, value: Any, document: Any) -> Iterator[tuple[Alias, dict[str, Any]]]:
-    """Yield each alias that occurs in a value's document, with the object that contains it."""
+def _aliases(model: Any, value: Any, document: Any) -> Iterator[tuple[Alias, Any, dict[str, Any]]]:
+    """Yield each alias in a value's document, with its object and that object's part of the document."""
     classes = _declarations(model).with_aliases
     for part, place in _places(value, document) if classes else ():
         # A nested TypedDict is indistinguishable from other dicts.
         if isinstance(place, dict) and (part is value or is_typed(part)):
             for alias in (alias for found in classes if type(part) is found.kind for alias in found.aliases):
                 if alias.name in place:
-                    yield alias, place
+                    yield alias, part, place
 
 
-def _has_member(document: Any, name: str, content: Any) -> bool:
-    return any(isinstance(part, dict) and (name, content) in part.items() for part in _parts(document))
+def _warn_of_conflicts(model: Any, value: Any, document: Any) -> None:
+    """Warn about each field that has different contents under two of its names in a value's document."""
+    differing = (
+        alias
+        for alias, _, place in _aliases(model, value, document)
+        if place.get(alias.written, place[alias.name]) != place[alias.name]
+    )
+    for alias in dict.fromkeys(differing):
+        _warn(
+            f"The value has different contents under {alias.written} and its alias {alias.name}, so "
+            "programs that prefer different names miss each other's changes. To rename a field, keep its "
+            f"stored name with Field(alias=...). If {alias.name} is another field, declare it in the model. "
+            "Otherwise, merge the two with update(key, dict, change), and keep only one name."
+        )
 
 
 def _take_extra(instance: Any, names: set[Any]) -> dict[str, Any]:
@@ -603,7 +627,11 @@ class Readings:
             _add(document, value, source.of_root)  # The value is a copy, or another object for the same key.
         if not lost and (completed := json.dumps(document)) != plain:
             # A validator may still read a field that the model does not write, such as one that it migrates.
-            meanings = [_contents(model, _validate(model, text)) for text in (plain, completed)]
+            try:
+                meanings = [_contents(model, _validate(model, text)) for text in (plain, completed)]
+            except pydantic.ValidationError as error:  # Its own text would show the value.
+                problems = _describe(_problems(error))
+                raise ValueError(f"the stored fields that it must keep make it invalid: {problems}") from None
             lost = [*source.of_root] if own and meanings[0] != meanings[1] else []
         if lost:
             raise _could_lose(lost[0])
@@ -611,17 +639,12 @@ class Readings:
         # Writing the alias too could destroy data, because it may be a fallback or have fields of its own.
         for alias in source.renamed if own else ():
             _warn(
-                f"This write puts the stored field {alias.name} under the name {alias.written}, so programs "
-                f"that only know {alias.name} will miss its changes. While such programs run, keep the "
-                "stored name with Field(alias=...). If none is left, the warning ends with the migration."
+                f"This write moves the stored field {alias.name} to the name {alias.written}, so programs "
+                f"that only know {alias.name} may lose it. To avoid the move, declare the stored name with "
+                "Field(alias=...), and put models themselves instead of their model_dump(). If "
+                f"{alias.name} is a fallback, declare it as a field too."
             )
-        for alias in dict(_conflicts(source.model if own else model, value, document)):
-            _warn(
-                f"The value has different contents under {alias.written} and its alias {alias.name}. Both "
-                "are kept, so programs that prefer different names miss each other's changes. To rename a "
-                f"field, keep its stored name with Field(alias=...). If {alias.name} is another field, "
-                "declare it in the model. If it is obsolete, remove it with update(key, dict, change)."
-            )
+        _warn_of_conflicts(source.model if own else model, value, document)
         return document
 
     def check_replacement(self, key: bytes, value: Any, stored: bytes) -> None:

@@ -14,6 +14,7 @@ import warnings
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
+from decimal import Decimal
 from typing import Annotated, Any, Literal, TypedDict
 
 import pytest
@@ -714,7 +715,7 @@ async def test_update_warns_when_it_moves_a_field_to_another_name(
         return {"members": [{field: "ada"}, {field: "eve"}]} if model is Team else {field: "ada"}
 
     await kv.put("k", json=document("full_name"))
-    with pytest.warns(RuntimeWarning, match=r"field full_name under the name name.*Field\(alias=") as caught:
+    with pytest.warns(RuntimeWarning, match=r"field full_name to the name name.*Field\(alias=") as caught:
         await kv.update("k", model, lambda _: None)
     assert [warning.filename for warning in caught] == [__file__]
     assert (await kv.get("k")).json() == document("name")
@@ -724,10 +725,11 @@ async def test_update_warns_when_it_moves_a_field_to_another_name(
 
 class PrefersAlias(BaseModel):
     name: str = Field(validation_alias=AliasChoices("full_name", "name"))
+    owner: dict[str, str] = {}
 
 
 async def test_preferred_alias_does_not_overwrite_another_stored_content(kv: kvclient.AsyncClient) -> None:
-    stored = {"name": "ada", "full_name": "eve"}
+    stored = {"name": "ada", "full_name": "eve", "owner": {"name": "ada"}}
     await kv.put("k", json=stored)
     with pytest.raises(InvalidArgument, match="different contents under name and its alias full_name"):
         await kv.update("k", PrefersAlias, lambda _: None)
@@ -748,12 +750,90 @@ class Visit(BaseModel):
     time: datetime = Field(validation_alias="ts")
 
 
-@pytest.mark.filterwarnings("ignore:The value has different contents", "ignore:This write puts the stored")
+@pytest.mark.filterwarnings("ignore:The value has different contents")
 async def test_preferred_alias_may_differ_from_its_field_in_notation(kv: kvclient.AsyncClient) -> None:
-    await kv.put("k", json={"ts": "2020-01-02T00:00:00+00:00"})
-    for _ in range(2):
-        await kv.update("k", Visit, lambda _: None)
-    assert (await kv.get("k")).json() == {"ts": "2020-01-02T00:00:00+00:00", "time": "2020-01-02T00:00:00Z"}
+    stored = {"ts": "2020-01-02T00:00:00+00:00", "time": "2020-01-02T00:00:00Z"}
+    await kv.put("k", json=stored)
+    await kv.update("k", Visit, lambda _: None)
+    assert (await kv.get("k")).json() == stored
+
+
+class SavedCard(BaseModel, alias_generator=to_camel):
+    card_number: str
+    is_default: bool = False
+
+
+class Wallet(BaseModel, alias_generator=to_camel):
+    saved_cards: list[SavedCard]
+    daily_limit: Decimal
+    seen_at: datetime
+
+
+class OpenWallet(Wallet, extra="allow"):
+    pass
+
+
+class ClosedWallet(Wallet, extra="forbid"):
+    pass
+
+
+@pytest.mark.parametrize("model", [Wallet, OpenWallet, ClosedWallet])
+async def test_field_that_is_stored_under_its_python_name_leaves_no_copy(
+    kv: kvclient.AsyncClient, model: type[Wallet]
+) -> None:
+    def change(wallet: Wallet) -> None:
+        del wallet.saved_cards[0]
+        wallet.daily_limit += 1
+
+    cards = [{"card_number": "1"}, {"card_number": "2", "bank": "b"}]
+    await kv.put("k", json={"saved_cards": cards, "daily_limit": 5, "seen_at": "2020-01-02T00:00:00+00:00"})
+    with pytest.warns(RuntimeWarning, match="This write moves the stored field"):
+        await kv.update("k", model, change)
+    assert (await kv.get("k")).json() == {
+        "savedCards": [{"cardNumber": "2", "isDefault": False, "bank": "b"}],
+        "dailyLimit": "6",
+        "seenAt": "2020-01-02T00:00:00Z",
+    }
+    with warnings.catch_warnings(action="error"):
+        await kv.update("k", model, lambda _: None)
+
+
+class Delivery(BaseModel):
+    shipping: SavedCard = Field(validation_alias=AliasChoices("shipping", "billing"))
+
+
+@pytest.mark.filterwarnings("ignore::RuntimeWarning")
+async def test_fallback_that_differs_from_its_field_is_kept(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json={"billing": {"cardNumber": "1"}})
+    await kv.update("k", Delivery, lambda delivery: setattr(delivery.shipping, "card_number", "2"))
+    assert (await kv.get("k")).json()["billing"] == {"cardNumber": "1"}
+
+
+class Initial(BaseModel):
+    initial: Annotated[str, AfterValidator(lambda name: name[0])] = Field(
+        validation_alias=AliasChoices("initial", "name")
+    )
+
+
+class ClosedInitial(Initial, extra="forbid"):
+    pass
+
+
+@pytest.mark.filterwarnings("ignore::RuntimeWarning")
+async def test_alias_that_has_more_content_than_its_field_is_kept(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json={"name": "secret"})
+    with pytest.raises(InvalidArgument, match="must keep make it invalid: field name") as refused:
+        await kv.update("k", ClosedInitial, lambda _: None)
+    assert "secret" not in str(refused.value)
+    await kv.update("k", Initial, lambda _: None)
+    assert (await kv.get("k")).json() == {"name": "secret", "initial": "s"}
+
+
+async def test_read_warns_when_the_names_of_a_field_disagree(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json={"name": "ada", "full_name": "eve"})
+    with pytest.warns(RuntimeWarning) as caught:
+        (await kv.get("k")).json(OldName)
+    assert "different contents under name and its alias full_name" in str(caught[0].message)
 
 
 class Renamed(BaseModel):
