@@ -27,6 +27,23 @@ if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
     signal.signal(signal.SIGHUP, lambda *_: None)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--half", type=int, choices=(1, 2), help="run only this half of the selected tests")
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Keep every second file with `--half`, because the tests of a file may share a cluster.
+
+    The simulator's tests alternate one by one, because a single file has most of its seeds.
+    """
+    if half := config.getoption("half"):
+        units = {item: item.nodeid if item.nodeid.startswith("tests/sim/") else item.path for item in items}
+        kept = set(list(dict.fromkeys(units.values()))[half - 1 :: 2])
+        config.hook.pytest_deselected(items=[item for item in items if units[item] not in kept])
+        items[:] = [item for item in items if units[item] in kept]
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Turn skips into failures if the environment variable NO_SKIPS is set."""

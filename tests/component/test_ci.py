@@ -6,6 +6,7 @@ import asyncio
 import os
 import re
 import subprocess
+import sys
 from fnmatch import fnmatch
 from pathlib import Path
 
@@ -99,6 +100,32 @@ def test_every_turn_comes_even_if_each_push_has_several_commits() -> None:
         assert len(reached) == count, "divide a long group so that the number of turns is prime"
 
 
+def test_both_halves_come_even_if_each_push_has_two_commits() -> None:
+    runs = [for_turn(GROUPS, turn) for turn in range(0, 2 * len(turns_of(GROUPS)), 2)]
+    commands = {group.command.split()[-1] for run in runs for group in run if group.name == "integration"}
+    assert commands == {"--half=1", "--half=2"}
+    assert "integration" in omissions(runs[0], [])[0]
+
+
+@pytest.mark.slow
+def test_each_test_is_in_exactly_one_half() -> None:
+    def collect(*options: str) -> list[str]:
+        paths = (
+            "tests/integration/test_serve.py",
+            "tests/integration/test_watch.py",
+            "tests/sim/test_costs.py",
+        )
+        command = [sys.executable, "-m", "pytest", "--collect-only", "--verbosity=-1", *options, *paths]
+        output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
+        return [line for line in output.splitlines() if "::" in line]
+
+    first, second = collect("--half=1"), collect("--half=2")
+    assert sorted(first + second) == sorted(collect())
+    assert {test.partition("::")[0] for test in first} & {test.partition("::")[0] for test in second} == {
+        "tests/sim/test_costs.py"
+    }
+
+
 @pytest.mark.parametrize("group", [group for group in GROUPS if group.parts], ids=lambda group: group.name)
 def test_parts_of_a_group_cover_all_its_files(group: Group) -> None:
     files = {file.name for file in (ROOT / group.command.split()[-1]).rglob("test_*.py")}
@@ -107,7 +134,7 @@ def test_parts_of_a_group_cover_all_its_files(group: Group) -> None:
 
 def test_summary_names_the_incomplete_groups_and_the_command_for_the_changed_ones() -> None:
     first = "frameworks"
-    others = [group.name for group in GROUPS if group.smoke and group.name != first]
+    others = [group.name for group in GROUPS if (group.smoke or group.is_halved) and group.name != first]
     groups = for_turn(GROUPS, [group.name for group in turns_of(GROUPS)].index(first))
     notes = omissions(groups, [f"tests/{first}/file", "mkdocs.yml"])
     assert f": {', '.join(others)}." in notes[0]

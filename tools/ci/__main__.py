@@ -48,7 +48,8 @@ def omissions(reported: Sequence[Group], changed: Sequence[str] | None) -> list[
     if absent := [group.name for group in GROUPS if group.name not in names]:
         return [f"Not run: {', '.join(absent)}. `make test-all` runs them."]
     notes = []
-    reduced = [group for group in reported if group.command in (group.smoke, *group.parts)]
+    complete = {group.command for group in GROUPS}
+    reduced = [group for group in reported if group.command not in complete]
     if reduced:
         listed = ", ".join(group.name for group in reduced)
         notes.append(f"Not run completely: {listed}. `make test-all` runs them.")

@@ -170,6 +170,7 @@ REMAINING = (
         f"{WHEEL_PYTEST} {BY_FILE} 3 tests/integration tests/etcd_compat/test_tools.py",
         ("wheel", "extras"),
         WHEEL,
+        is_halved=True,
     ),
     Group(
         "grpcio",
@@ -194,6 +195,7 @@ REMAINING = (
         COMPUTING,
         f"{PYTEST} -m '{THOROUGH}' tests/unit tests/golden tests/component",
         variables=SOURCES,
+        is_halved=True,
     ),
     # mypyc gives some Python code another meaning, so the tests of compiled packages run on both builds.
     Group(
@@ -204,6 +206,7 @@ REMAINING = (
         " tests/unit tests/golden tests/component/{kvwire,storage} tests/sim/directed",
         ("wheel",),
         WHEEL,
+        is_halved=True,
     ),
     Group(
         "fuzz", COMPUTING, f"{IN_BACKGROUND} {PYTEST} {BY_TEST} 2 tests/fuzz tests/nemesis", variables=SOURCES
@@ -213,6 +216,7 @@ REMAINING = (
         COMPUTING,
         f"{IN_BACKGROUND} {PYTEST} {BY_TEST} 2 --ignore={{{SIMULATOR_BUILD},tests/sim/directed}} tests/sim",
         variables=SOURCES,
+        is_halved=True,
     ),
     # The smoke test is what `unit-compiled` leaves out, so every directed test runs on one of the builds.
     Group(
@@ -222,6 +226,7 @@ REMAINING = (
         variables=SOURCES,
         smoke=f"{DIRECTED} -m 'slow or interpreted' tests/sim/directed",
         keeps_lane=True,
+        is_halved=True,
     ),
     Group(
         "simulator-build",

@@ -29,6 +29,7 @@ class Group:
         own_files: Patterns of the paths after whose change the summary asks for the complete group.
         parts: The commands that divide a group that is too long for one turn. Each includes the smoke test.
         keeps_lane: True if the group must not run beside the others of its lane, even in its turn.
+        is_halved: True if a commit runs only half of this pytest command, unless the group has its turn.
         scope: What the summary says about the choice between `command` and `smoke`.
     """
 
@@ -41,6 +42,7 @@ class Group:
     own_files: Sequence[str] = ()
     parts: Sequence[str] = ()
     keeps_lane: bool = False
+    is_halved: bool = False
     scope: str = ""
 
 
@@ -66,7 +68,16 @@ def for_turn(groups: Sequence[Group], turn: int) -> list[Group]:
     reduced = [
         replace(group, command=group.smoke, scope="smoke test") if group.smoke else group for group in groups
     ]
-    return [chosen if group.name == chosen.name else group for group in reduced]
+    # The parity of `turn` itself would never change if each push had two commits.
+    half = turn % len(turns) % 2 + 1
+    return [chosen if group.name == chosen.name else _halved(group, half) for group in reduced]
+
+
+def _halved(group: Group, half: int) -> Group:
+    if not group.is_halved:
+        return group
+    scope = ", ".join(filter(None, (group.scope, f"half {half} of 2")))
+    return replace(group, command=f"{group.command} --half={half}", scope=scope)
 
 
 def is_affected(group: Group, changed: Sequence[str] | None) -> bool:
