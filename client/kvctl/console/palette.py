@@ -50,6 +50,7 @@ STAGES: Mapping[str, Colour] = {
     "wal_queue": Colour("#f2d45c", "#f2d45c", "waiting for an earlier WAL write"),
     "wal_write": Colour("#e69f00", "#e69f00", "writing the WAL, including fsync unless shown separately"),
     "fsync": Colour("#b35c00", "#c2701c", "syncing the WAL to disk"),
+    "disk_or_cpu": Colour("#a8483c", "#d98672", "writing the WAL on a node whose timers were equally late"),
     "quorum": Colour("#0072b2", "#2f93d1", "durable on the leader, waiting for followers"),
     "append": Colour("#86a8dc", "#a9c4f0", "a follower's own work"),
     "apply": Colour("#7a5ea8", "#a48bd0", "from committed to applied"),

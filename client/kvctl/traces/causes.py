@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from kvctl.cli.format import count_text
 from kvctl.traces.critical_path import Part, Step
-from kvctl.traces.derive import EVENT_LOOP, LAG, NETWORK_DELAY
+from kvctl.traces.derive import DISK_OR_CPU, DISK_STAGES, EVENT_LOOP, NETWORK_DELAY, lags_of
 from kvctl.traces.format import format_duration, join_names, times
 from kvctl.traces.node import Node
 from kvctl.traces.related import DISK_STALL, ELECTION, EVENTUAL_APPLY, WAL_BATCH, is_background
@@ -21,7 +21,6 @@ from kvctl.traces.tree import Trace
 LARGE_COMMIT_RECORDS_MIN = 64
 """A group commit with at least this many records is mentioned as a cause."""
 LAG_SHARE_MIN = 0.25
-_DISK_STAGES = ("fsync", "wal_write", "wal_queue")
 
 
 def causes_of(trace: Trace, request: Node, steps: Sequence[Step], parts: Sequence[Part]) -> Iterator[str]:
@@ -113,7 +112,7 @@ def _needed_leader(nodes: Iterable[Node], waited: Mapping[int, int]) -> Iterator
     """Explain a wait for the leader's own disk: with nodes FAILED, the followers alone are no majority."""
     for server in nodes:
         failed = [name for name in _failed_peers(server) if name != server.where]
-        own = [child for child in server.children if child.stage in ("wal_queue", "wal_write")]
+        own = [child for child in server.children if child.stage in (*DISK_STAGES, DISK_OR_CPU)]
         if failed and any(id(node) in waited for child in own for node in child.walk()):
             yield f"{_were(failed)} FAILED, so the quorum needed the leader's own write on {server.where}"
             return
@@ -140,12 +139,7 @@ def _late_loops(request: Node, nodes: Iterable[Node], parts: Sequence[Part]) -> 
     """Name the nodes that lacked CPU time, which lengthens whichever stage is running on them."""
     hosts = {part.where or request.where for part in parts}
     hosts -= {part.where for part in parts if part.stage == EVENT_LOOP}
-    lags_ns = {
-        node.where: node.span.number(LAG) * 1000
-        for node in nodes
-        if LAG in node.span.attributes and not node.derived
-    }
-    for where, lag_ns in sorted(lags_ns.items()):
+    for where, lag_ns in sorted(lags_of(nodes).items()):
         if where in hosts and lag_ns >= LAG_SHARE_MIN * request.duration_ns:
             yield f"the event loop of {where} was late by {format_duration(lag_ns)} at the time"
 
@@ -161,7 +155,7 @@ def _slow_links(nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str]:
 
 
 def _stalls(related: Iterable[Span], parts: Sequence[Part]) -> Iterator[str]:
-    hosts = {part.where for part in parts if part.stage in _DISK_STAGES}
+    hosts = {part.where for part in parts if part.stage in (*DISK_STAGES, DISK_OR_CPU)}
     found: dict[str, list[int]] = defaultdict(list)
     for span in related:
         if span.name == DISK_STALL and span.node in hosts:

@@ -13,7 +13,7 @@ There are five kinds:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from kvctl.traces.node import Node
 from kvctl.traces.related import Related, is_client_batch
@@ -26,6 +26,8 @@ NETWORK_DELAY = "kvnode.network.delay_us"
 LAG = "kvnode.event_loop.lag_us"
 BATCH = "batch"
 FSYNC = "fsync"
+DISK_STAGES = ("wal_queue", "wal_write", FSYNC)
+DISK_OR_CPU = "disk_or_cpu"
 
 
 def insert_batches(roots: Sequence[Node], related: Related) -> None:
@@ -68,6 +70,25 @@ def derive(node: Node, related: Related) -> None:
     for quorum in node.children:
         if quorum.stage == "quorum" and (deciding := _deciding(quorum, appends)):
             _add_follower(quorum, deciding, node)
+
+
+def lags_of(nodes: Iterable[Node]) -> dict[str, float]:
+    """Return the lag of each event loop that the spans of a request report, in nanoseconds."""
+    measured = (node for node in nodes if LAG in node.span.attributes and not node.derived)
+    return {node.where: node.span.number(LAG) * _US for node in measured}
+
+
+def mark_possible_pauses(root: Node) -> None:
+    """Rename each disk stage that lasted about as long as its node's timers were late.
+
+    A pause of the process, as under a CPU quota, also stops the thread that measures the disk.
+    """
+    lags_ns = lags_of(root.walk())
+    for node in root.walk():
+        if node.stage in DISK_STAGES and (lag_ns := lags_ns.get(node.where)):
+            own_ns = node.duration_ns - sum(child.duration_ns for child in node.children)
+            if lag_ns / 2 <= own_ns <= 2 * lag_ns:
+                node.stage = DISK_OR_CPU
 
 
 def add_client_wait(root: Node) -> None:

@@ -28,6 +28,7 @@ WAIT_DESCRIPTIONS = {
     "wal_queue": "waiting for an earlier WAL write on {where}",
     "wal_write": "writing the WAL on {where}",
     "fsync": "waiting for fsync on {where}",
+    "disk_or_cpu": "waiting for the disk or the CPU of {where}",
     "quorum": "waiting for a quorum",
     "append": "being handled by the follower {where}",
     "apply": "being applied on {where}",

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from kvctl.traces.derive import add_client_wait, derive, insert_batches, nest_operations
+from kvctl.traces.derive import add_client_wait, derive, insert_batches, mark_possible_pauses, nest_operations
 from kvctl.traces.node import Node
 from kvctl.traces.related import Related, is_background
 from kvctl.traces.span import Span
@@ -89,6 +89,7 @@ def build(spans: Iterable[Span], related: Related | None = None) -> Trace:
         nest_operations(root)
         _align(root, 0)
         derive(root, related)
+        mark_possible_pauses(root)
         add_client_wait(root)
         root.sort()
     roots.sort(key=lambda root: (-root.duration_ns, root.span.span_id))

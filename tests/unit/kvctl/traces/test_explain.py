@@ -414,6 +414,29 @@ def test_transit_gets_a_cause_only_if_a_measurement_accounts_for_most_of_it(
 
 
 @pytest.mark.parametrize(
+    ("follower", "words"),
+    [
+        (Follower(fsync=150), "waiting for fsync on n2"),
+        (Follower(write=150), "writing the WAL on n2"),
+        (Follower(wal_queue=150), "waiting for an earlier WAL write on n2"),
+    ],
+)
+def test_disk_is_not_blamed_for_a_wait_that_a_pause_of_its_node_would_explain(
+    follower: Follower, words: str
+) -> None:
+    def with_lag(name: str, lag_ms: int) -> str:
+        lag = {"kvnode.event_loop.lag_us": lag_ms * 1000}
+        spans = Put(followers={"n2": follower}).scene().spans
+        return explanation(
+            [replace(one, attributes={**one.attributes, **lag}) if one.name == name else one for one in spans]
+        )
+
+    assert "ms waiting for the disk or the CPU of n2" in with_lag("append", 100)
+    assert words in with_lag("append", 20)
+    assert words in with_lag("kvapi.v1.KV/Put", 100)
+
+
+@pytest.mark.parametrize(
     ("by_client", "start"),
     [(False, "Put took 401 ms: 400 of 401 ms waiting in the client"), (True, "Put took 1.2 ms")],
 )
