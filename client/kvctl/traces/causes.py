@@ -168,8 +168,8 @@ def _stalls(related: Iterable[Span], parts: Sequence[Part]) -> Iterator[str]:
 
 def _writes_before(related: Iterable[Span], nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str]:
     """Describe the longest group commit that the request's WAL write was queued behind."""
-    hosts = {part.where for part in parts if part.stage == "wal_queue"}
-    own = {node.span.batch_id for node in nodes if node.stage == "wal_write"}
+    hosts = {part.where for part in parts if part.stage in ("wal_queue", DISK_OR_CPU)}
+    own = {node.span.batch_id for node in nodes if node.span.stage == "wal_write"}
     before = [
         span for span in related if span.name == WAL_BATCH and span.node in hosts and span.batch_id not in own
     ]
@@ -186,10 +186,10 @@ def _large_commits(nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str
 
     A commit counts once, even if it contained several operations of a batch.
     """
-    hosts = {part.where for part in parts if part.stage in ("fsync", "wal_write")}
+    hosts = {part.where for part in parts if part.stage in ("fsync", "wal_write", DISK_OR_CPU)}
     found: dict[str, dict[str, Span]] = defaultdict(dict)
     for node in nodes:
-        if node.stage == "wal_write" and not node.derived and node.where in hosts:
+        if node.span.stage == "wal_write" and not node.derived and node.where in hosts:
             if node.span.number("kvnode.batch.records") >= LARGE_COMMIT_RECORDS_MIN:
                 found[node.where][node.span.batch_id or node.span.span_id] = node.span
     for where, commits in found.items():

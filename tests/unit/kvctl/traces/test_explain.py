@@ -154,6 +154,21 @@ def test_explain_election_names_new_leader_and_cause() -> None:
     )
 
 
+@pytest.mark.parametrize("lag_ms", [30, 100])
+def test_group_commits_are_described_although_a_pause_may_explain_the_wait(lag_ms: int) -> None:
+    own: dict[str, Any] = {"node": "n1", "kvnode__batch__id": "n1/3/2", "kvnode__batch__records": 1024}
+    scene, commits = Scene(), Scene(trace_id_of(9))
+    server = scene.server("Put", 0, 141, None, "n1", kvnode__event_loop__lag_us=lag_ms * 1000)
+    scene.stage("wal_queue", 0, 40, server, node="n1")
+    scene.stage("wal_write", 40, 140, server, **own)
+    commits.add("kvnode.wal_batch", 0, 40, node="n1", kvnode__batch__id="n1/3/1", kvnode__batch__records=7)
+    commits.add("kvnode.wal_batch", 40, 140, **own)
+    text = explanation(scene.spans, others=commits.spans)
+    assert "the disk or the CPU of n1" in text
+    assert "the previous group commit (7 records)" in text
+    assert "its group commit on n1 held 1,024 records" in text
+
+
 def test_explain_wal_queue_describes_previous_group_commit() -> None:
     before = Scene(trace_id_of(9)).add(
         "kvnode.wal_batch",
