@@ -22,10 +22,8 @@ class Alias(NamedTuple):
     name: str
     written: str
     """The name that the field is written to."""
-    is_preferred: bool
-    """True if pydantic reads this name when a document has both."""
-    is_attribute: bool
-    """True if this is the field's name in Python, which `model_dump()` uses."""
+    is_python_name: bool
+    """True if this is the name that `model_dump()` uses, and pydantic tries it after the written name."""
 
 
 @dataclass(eq=False)
@@ -61,6 +59,10 @@ class Declarations:
             self._add_fields(*self._pending.pop())
         self.is_lossy = any(found.is_lossy for found in self._by_schema.values())
         self.with_aliases = [found for found in self._by_schema.values() if found.aliases]
+        aliases = [(owner, alias) for owner in self.with_aliases for alias in owner.aliases]
+        self.alias_names = {alias.name for _, alias in aliases}
+        self.ambiguous = [(owner, alias) for owner, alias in aliases if not alias.is_python_name]
+        """The fields that have a second name by their declaration, with their classes."""
 
     def skipped(self, unknown: Iterable[Path]) -> dict[Declaration, list[str]]:
         """Return the sorted names of the unknown fields that belong to each lossy class."""
@@ -130,12 +132,13 @@ class Declarations:
         taken = {*written.values(), *declared.derived}
         for name, found in fields.items():
             inner = list(dict.fromkeys(self._find(found["schema"])))
-            is_preferred = True
-            for first, *rest in dict.fromkeys([*_paths(found.get("validation_alias")), (name,)]):
-                declared.inner.setdefault(first, []).extend(inner)
-                is_preferred &= first != written[name]
-                if not rest and first not in taken:
-                    declared.aliases.append(Alias(str(first), written[name], is_preferred, first == name))
+            is_fallback = False
+            for path in dict.fromkeys([*_paths(found.get("validation_alias")), (name,)]):
+                declared.inner.setdefault(path[0], []).extend(inner)
+                is_fallback |= path == (written[name],)
+                if path[0] not in taken:
+                    is_python_name = is_fallback and path == (name,)
+                    declared.aliases.append(Alias(str(path[0]), written[name], is_python_name))
 
 
 def _paths(alias: Any) -> list[Path]:

@@ -6,7 +6,8 @@ Invariants:
 - A typed value is stored only if its own type can read it back.
 - In a transaction, a stored field that the type does not know stays with the object that was read from it. If
   that cannot be ensured, the write fails.
-- A transaction warns when it writes a field under another name than the one that it was read from.
+- A field has one stored name. A type that reads a field from a second name is never written, and a
+  transaction does not move a field from its Python name. Only the type's own validators rename fields.
 - Elsewhere, a read warns about each unknown field that pydantic reports, unless its class configures `extra`.
 """
 
@@ -128,8 +129,6 @@ def decode(key: bytes, value: bytes, model: Any) -> Any:
     skipped = {}
     with suppress(Exception):  # The check runs the application's validators again, and must not fail a read.
         skipped = _skipped(model, value)
-    if any({alias.name, alias.written} & {*skipped[owner]} for owner in skipped for alias in owner.aliases):
-        _warn_of_conflicts(model, decoded, json.loads(value))
     for owner, names in skipped.items():
         # Several members of a union can fit one object, but only the chosen one has skipped anything.
         if any(type(part) is owner.kind for part in _parts(decoded)):
@@ -191,6 +190,14 @@ def _serialize(value: Any, model: Any) -> Any:
     kind = get_origin(model) or model
     if isinstance(kind, type) and _is_model(kind) and not isinstance(value, kind):
         raise ValueError(f"it is not a valid {_name(model)}, but a {type(value).__name__}")
+    if ambiguous := _declarations(model).ambiguous:
+        owner, alias = ambiguous[0]
+        raise ValueError(
+            f"{owner.name} reads a field from {alias.name}, but writes it to {alias.written}, so a write "
+            "could move or hide stored data. Give the field one name with Field(alias=...), or rename the "
+            'input in a model_validator(mode="before"). To store a value that you never update, put its '
+            'model_dump(mode="json")'
+        )
     try:
         document = _dump(model, value)
     except UnicodeDecodeError:
@@ -301,8 +308,8 @@ def _loss(value: Any, read_back: Any, model: Any, text: str) -> str:
         return "a validator changes it at each read; convert the data before you create the model"
     if (unread := _unknown_names(model, text)) and _contents(model, read_back) != _contents(model, value):
         return (
-            f"it writes {', '.join(sorted(map(str, unread)))}, but does not read that; avoid "
-            "serialization_alias and init=False"
+            f"it writes {', '.join(sorted(map(str, unread)))}, but does not read that; avoid init=False, and "
+            "an alias that names another field"
         )
     return ""
 
@@ -408,63 +415,22 @@ class _Reading:
         written = _dump(model, self.value)
         _attach(self.value, written, self.unknown)
         self.of_root = self.unknown.pop(id(self.value), {})
-        self.renamed: dict[Alias, None] = {}
-        """The aliases of the fields that are not stored under their own names yet, as an ordered set."""
-        self.overwriting: list[Alias] = []
-        """The aliases whose contents would replace what is stored under their field's own name."""
-        self._resolve_aliases(document, written)
+        self.aliases = list(_aliases(model, self.value, document))
+        """The names in the stored value that a write would replace with their fields' own names."""
         for name in _lost_names(document, written, flagged):
-            if isinstance(document, dict) and name in document and name not in written:
+            is_alias = any(name == alias.name for alias in self.aliases)
+            if isinstance(document, dict) and name in document and name not in written and not is_alias:
                 self.of_root[name] = written[name] = document[name]
-        self.lost = _lost_names(document, written, flagged)
-
-    def _resolve_aliases(self, stored: Any, written: Any) -> None:
-        """Classify the aliases in `stored`, and rename the fields that it has under their Python names.
-
-        Any other alias may be a fallback to another field, so it is kept unless its content moves unchanged.
-        """
-        if not _declarations(self.model).with_aliases:
-            return
-        targets = {id(part): place for part, place in _places(self.value, written) if isinstance(place, dict)}
-        # The walk enters a field only after it has been renamed, and so finds the aliases inside it too.
-        for alias, part, place in _aliases(self.model, self.value, stored):
-            target = targets.get(id(part), {})
-            if alias.written in place:
-                kept = (place[alias.name], target.get(alias.written))
-                if alias.is_preferred and place[alias.written] not in kept:
-                    self.overwriting.append(alias)
-            elif alias.written in target and alias.name not in target:
-                self.renamed[alias] = None
-                if alias.is_attribute:
-                    for name in list(place):  # `_places` relies on the order of a dataclass's fields.
-                        place[alias.written if name == alias.name else name] = place.pop(name)
+        self.lost = _lost_names(document, written, flagged | _declarations(model).alias_names)
 
 
-def _aliases(model: Any, value: Any, document: Any) -> Iterator[tuple[Alias, Any, dict[str, Any]]]:
-    """Yield each alias in a value's document, with its object and that object's part of the document."""
+def _aliases(model: Any, value: Any, document: Any) -> Iterator[Alias]:
+    """Yield the aliases in a value's document, except those in a nested TypedDict, which is a plain dict."""
     classes = _declarations(model).with_aliases
     for part, place in _places(value, document) if classes else ():
-        # A nested TypedDict is indistinguishable from other dicts.
         if isinstance(place, dict) and (part is value or is_typed(part)):
-            for alias in (alias for found in classes if type(part) is found.kind for alias in found.aliases):
-                if alias.name in place:
-                    yield alias, part, place
-
-
-def _warn_of_conflicts(model: Any, value: Any, document: Any) -> None:
-    """Warn about each field that has different contents under two of its names in a value's document."""
-    differing = (
-        alias
-        for alias, _, place in _aliases(model, value, document)
-        if place.get(alias.written, place[alias.name]) != place[alias.name]
-    )
-    for alias in dict.fromkeys(differing):
-        _warn(
-            f"The value has different contents under {alias.written} and its alias {alias.name}, so "
-            "programs that prefer different names miss each other's changes. To rename a field, keep its "
-            f"stored name with Field(alias=...). If {alias.name} is another field, declare it in the model. "
-            "Otherwise, merge the two with update(key, dict, change), and keep only one name."
-        )
+            for declared in (found for found in classes if type(part) is found.kind):
+                yield from (alias for alias in declared.aliases if alias.name in place)
 
 
 def _take_extra(instance: Any, names: set[Any]) -> dict[str, Any]:
@@ -603,12 +569,12 @@ class Readings:
         if own:
             source = next((one for one in own if any(id(part) in objects for part in one.objects)), own[-1])
             lost += source.lost
-            if source.overwriting:
-                alias = source.overwriting[0]
+            if source.aliases:
+                alias = source.aliases[0]
                 raise ValueError(
-                    f"the stored value has different contents under {alias.written} and its alias "
-                    f"{alias.name}, which would overwrite it; merge them with update(key, dict, change), and "
-                    "keep only one name"
+                    f"its model writes the stored field {alias.name} as {alias.written}, where other "
+                    "programs may not find it. Put models themselves instead of their model_dump(), and give "
+                    "a stored value the model's names with update(key, dict, change)"
                 )
         if own and source.unknown:
             read = {id(part) for reading in readings for part in reading.objects}
@@ -636,15 +602,6 @@ class Readings:
         if lost:
             raise _could_lose(lost[0])
         _check_unwritten(value, model, document)
-        # Writing the alias too could destroy data, because it may be a fallback or have fields of its own.
-        for alias in source.renamed if own else ():
-            _warn(
-                f"This write moves the stored field {alias.name} to the name {alias.written}, so programs "
-                f"that only know {alias.name} may lose it. To avoid the move, declare the stored name with "
-                "Field(alias=...), and put models themselves instead of their model_dump(). If "
-                f"{alias.name} is a fallback, declare it as a field too."
-            )
-        _warn_of_conflicts(source.model if own else model, value, document)
         return document
 
     def check_replacement(self, key: bytes, value: Any, stored: bytes) -> None:

@@ -22,6 +22,7 @@ import typing_extensions
 from pydantic import (
     AfterValidator,
     AliasChoices,
+    AliasPath,
     BaseModel,
     ConfigDict,
     Field,
@@ -682,91 +683,80 @@ class OldNameDict(TypedDict):
     name: Annotated[str, Field(validation_alias=AliasChoices("name", "full_name"))]
 
 
-@pytest.mark.parametrize(
-    ("model", "change"),
-    [
-        (OldName, lambda user: setattr(user, "name", "eve")),
-        (OpenOldName, lambda user: user.model_copy(update={"name": "eve"})),
-        (OldNameDataclass, lambda user: replace(user, name="eve")),
-        (OldNameDict, lambda user: user.update(name="eve")),
-    ],
-)
-async def test_update_warns_when_the_names_of_a_field_disagree_and_keeps_both(
-    kv: kvclient.AsyncClient, model: Any, change: Any
-) -> None:
-    await kv.put("k", json={"name": "ada", "full_name": "ada"})
-    with warnings.catch_warnings(action="error"):
-        await kv.update("k", model, lambda _: None)
-    with pytest.warns(RuntimeWarning, match=r"name and its alias full_name.*Field\(alias=") as caught:
-        await kv.update("k", model, change)
-    assert [warning.filename for warning in caught] == [__file__]
-    assert (await kv.get("k")).json() == {"name": "eve", "full_name": "ada"}
-
-
 class Team(BaseModel):
-    members: list[OldName]
+    members: list[OldName] = []
 
 
-@pytest.mark.parametrize("model", [OldName, OpenOldName, OldNameDataclass, OldNameDict, Team])
-async def test_update_warns_when_it_moves_a_field_to_another_name(
-    kv: kvclient.AsyncClient, model: Any
-) -> None:
-    def document(field: str) -> Any:
-        return {"members": [{field: "ada"}, {field: "eve"}]} if model is Team else {field: "ada"}
-
-    await kv.put("k", json=document("full_name"))
-    with pytest.warns(RuntimeWarning, match=r"field full_name to the name name.*Field\(alias=") as caught:
-        await kv.update("k", model, lambda _: None)
-    assert [warning.filename for warning in caught] == [__file__]
-    assert (await kv.get("k")).json() == document("name")
-    with warnings.catch_warnings(action="error"):
-        await kv.update("k", model, lambda _: None)
-
-
-class PrefersAlias(BaseModel):
-    name: str = Field(validation_alias=AliasChoices("full_name", "name"))
-    owner: dict[str, str] = {}
-
-
-async def test_preferred_alias_does_not_overwrite_another_stored_content(kv: kvclient.AsyncClient) -> None:
-    stored = {"name": "ada", "full_name": "eve", "owner": {"name": "ada"}}
-    await kv.put("k", json=stored)
-    with pytest.raises(InvalidArgument, match="different contents under name and its alias full_name"):
-        await kv.update("k", PrefersAlias, lambda _: None)
-    assert (await kv.get("k")).json() == stored
-
-
-async def test_other_member_of_a_union_does_not_block_a_value_with_two_names(
-    kv: kvclient.AsyncClient,
-) -> None:
-    stored = {"name": "ada", "full_name": "eve"}
-    await kv.put("k", json=stored)
-    with pytest.warns(RuntimeWarning, match="name and its alias full_name"):
-        await kv.update("k", OldName | Opened, lambda _: None)
-    assert (await kv.get("k")).json() == stored
+class Shipment(BaseModel):
+    shipping: str = Field(validation_alias=AliasChoices("shipping", "billing"))
 
 
 class Visit(BaseModel):
-    time: datetime = Field(validation_alias="ts")
+    time: int = Field(validation_alias="ts")
 
 
-@pytest.mark.filterwarnings("ignore:The value has different contents")
-async def test_preferred_alias_may_differ_from_its_field_in_notation(kv: kvclient.AsyncClient) -> None:
-    stored = {"ts": "2020-01-02T00:00:00+00:00", "time": "2020-01-02T00:00:00Z"}
+class Flattened(BaseModel):
+    login: str = Field(validation_alias=AliasPath("user", "login"))
+
+
+class PrefersPythonName(BaseModel):
+    full_name: str = Field(validation_alias=AliasChoices("full_name", "name"), serialization_alias="name")
+
+
+@pytest.mark.parametrize(
+    ("model", "stored", "alias"),
+    [
+        (OldName, {"full_name": "ada"}, "full_name"),
+        (OldName, {"name": "ada"}, "full_name"),
+        (OpenOldName, {"name": "ada", "full_name": "eve"}, "full_name"),
+        (OldNameDataclass, {"full_name": "ada"}, "full_name"),
+        (OldNameDict, {"full_name": "ada"}, "full_name"),
+        (Team, {"members": []}, "full_name"),
+        (Shipment, {"billing": "here"}, "billing"),
+        (Visit, {"ts": 1}, "ts"),
+        (Flattened, {"user": {"login": "ada"}}, "user"),
+        (PrefersPythonName, {"name": "ada"}, "full_name"),
+    ],
+)
+@pytest.mark.filterwarnings("error")
+async def test_model_that_reads_a_field_from_a_name_that_it_does_not_write_is_read_only(
+    kv: kvclient.AsyncClient, model: Any, stored: Any, alias: str
+) -> None:
+    refusal = rf"from {alias}, but writes it to .*Field\(alias="
     await kv.put("k", json=stored)
-    await kv.update("k", Visit, lambda _: None)
-    assert (await kv.get("k")).json() == stored
+    value = (await kv.get("k")).json(model)
+    with pytest.raises(InvalidArgument, match=refusal):
+        await kv.update("k", model, lambda _: None)
+    with pytest.raises(InvalidArgument, match=refusal):
+        await kv.update("missing", model, lambda _: None, default=value)
+    if not isinstance(value, dict):
+        with pytest.raises(InvalidArgument, match=refusal):
+            await kv.put("k", json=[value])
+    assert [item.json() async for item in kv.range()] == [stored]
+
+
+@pytest.mark.parametrize("model", [Visit, Flattened])
+async def test_dump_of_a_read_only_model_is_read_back(kv: kvclient.AsyncClient, model: Any) -> None:
+    value = model.model_validate({"ts": 1, "user": {"login": "ada"}})
+    await kv.put("k", json=value.model_dump(mode="json"))
+    assert (await kv.get("k")).json(model) == value
+
+
+async def test_transaction_does_not_replace_a_fallback_with_a_dump(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json={"billing": "here"})
+    with pytest.raises(InvalidArgument, match="stored field billing"):
+        async with kv.transaction() as t:
+            t.put("k", json=(await t.get("k")).json(Shipment).model_dump())
+    assert (await kv.get("k")).json() == {"billing": "here"}
 
 
 class SavedCard(BaseModel, alias_generator=to_camel):
     card_number: str
-    is_default: bool = False
 
 
 class Wallet(BaseModel, alias_generator=to_camel):
     saved_cards: list[SavedCard]
-    daily_limit: Decimal
-    seen_at: datetime
+    daily_limit: Decimal = Decimal(0)
 
 
 class OpenWallet(Wallet, extra="allow"):
@@ -777,63 +767,47 @@ class ClosedWallet(Wallet, extra="forbid"):
     pass
 
 
-@pytest.mark.parametrize("model", [Wallet, OpenWallet, ClosedWallet])
-async def test_field_that_is_stored_under_its_python_name_leaves_no_copy(
-    kv: kvclient.AsyncClient, model: type[Wallet]
+@with_config(alias_generator=to_camel)
+class CardDict(TypedDict):
+    card_number: str
+
+
+@pytest.mark.parametrize(
+    ("model", "stored", "name"),
+    [
+        (Wallet, {"saved_cards": []}, "saved_cards"),
+        (OpenWallet, {"saved_cards": []}, "saved_cards"),
+        (ClosedWallet, {"saved_cards": []}, "saved_cards"),
+        (Wallet, {"savedCards": [{"card_number": "1"}]}, "card_number"),
+        (Wallet, {"savedCards": [], "dailyLimit": "1", "daily_limit": "2"}, "daily_limit"),
+        (CardDict, {"card_number": "1"}, "card_number"),
+        (list[CardDict], [{"card_number": "1"}], "card_number"),
+    ],
+)
+async def test_update_does_not_move_a_field_that_is_stored_under_its_python_name(
+    kv: kvclient.AsyncClient, model: Any, stored: Any, name: str
 ) -> None:
-    def change(wallet: Wallet) -> None:
-        del wallet.saved_cards[0]
-        wallet.daily_limit += 1
-
-    cards = [{"card_number": "1"}, {"card_number": "2", "bank": "b"}]
-    await kv.put("k", json={"saved_cards": cards, "daily_limit": 5, "seen_at": "2020-01-02T00:00:00+00:00"})
-    with pytest.warns(RuntimeWarning, match="This write moves the stored field"):
-        await kv.update("k", model, change)
-    assert (await kv.get("k")).json() == {
-        "savedCards": [{"cardNumber": "2", "isDefault": False, "bank": "b"}],
-        "dailyLimit": "6",
-        "seenAt": "2020-01-02T00:00:00Z",
-    }
-    with warnings.catch_warnings(action="error"):
+    await kv.put("k", json=stored)
+    with pytest.raises(InvalidArgument, match=f"stored field {name}"):
         await kv.update("k", model, lambda _: None)
+    assert (await kv.get("k")).json() == stored
 
 
-class Delivery(BaseModel):
-    shipping: SavedCard = Field(validation_alias=AliasChoices("shipping", "billing"))
+async def test_copy_of_a_value_with_python_names_has_each_field_once(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json={"saved_cards": [{"card_number": "1"}], "daily_limit": 5, "bank": "b"})
+    async with kv.transaction() as t:
+        t.put("copy", json=(await t.get("k")).json(Wallet))
+    copy = await kv.get("copy")
+    assert copy.json() == {"savedCards": [{"cardNumber": "1"}], "dailyLimit": "5", "bank": "b"}
 
 
-@pytest.mark.filterwarnings("ignore::RuntimeWarning")
-async def test_fallback_that_differs_from_its_field_is_kept(kv: kvclient.AsyncClient) -> None:
-    await kv.put("k", json={"billing": {"cardNumber": "1"}})
-    await kv.update("k", Delivery, lambda delivery: setattr(delivery.shipping, "card_number", "2"))
-    assert (await kv.get("k")).json()["billing"] == {"cardNumber": "1"}
-
-
-class Initial(BaseModel):
-    initial: Annotated[str, AfterValidator(lambda name: name[0])] = Field(
-        validation_alias=AliasChoices("initial", "name")
-    )
-
-
-class ClosedInitial(Initial, extra="forbid"):
-    pass
-
-
-@pytest.mark.filterwarnings("ignore::RuntimeWarning")
-async def test_alias_that_has_more_content_than_its_field_is_kept(kv: kvclient.AsyncClient) -> None:
-    await kv.put("k", json={"name": "secret"})
-    with pytest.raises(InvalidArgument, match="must keep make it invalid: field name") as refused:
-        await kv.update("k", ClosedInitial, lambda _: None)
-    assert "secret" not in str(refused.value)
-    await kv.update("k", Initial, lambda _: None)
-    assert (await kv.get("k")).json() == {"name": "secret", "initial": "s"}
-
-
-async def test_read_warns_when_the_names_of_a_field_disagree(kv: kvclient.AsyncClient) -> None:
-    await kv.put("k", json={"name": "ada", "full_name": "eve"})
-    with pytest.warns(RuntimeWarning) as caught:
-        (await kv.get("k")).json(OldName)
-    assert "different contents under name and its alias full_name" in str(caught[0].message)
+async def test_newer_field_may_have_the_python_name_of_another_classes_field(
+    kv: kvclient.AsyncClient,
+) -> None:
+    stored = {"savedCards": [{"cardNumber": "1", "daily_limit": 2}], "dailyLimit": "1", "card_number": "3"}
+    await kv.put("k", json=stored)
+    await kv.update("k", Wallet, lambda _: None)
+    assert (await kv.get("k")).json() == stored
 
 
 class Renamed(BaseModel):
