@@ -22,8 +22,6 @@ class Alias(NamedTuple):
     name: str
     written: str
     """The name that the field is written to."""
-    is_python_name: bool
-    """True if this is the name that `model_dump()` uses, and pydantic tries it after the written name."""
 
 
 @dataclass(eq=False)
@@ -37,8 +35,8 @@ class Declaration:
     """True if it drops unknown fields without being configured to."""
     inner: dict[str | int, list[Declaration]] = field(default_factory=dict)
     """The outermost classes in each field, under each name of that field."""
-    aliases: list[Alias] = field(default_factory=list)
-    """The other names of its fields, in the order in which pydantic tries them."""
+    python_names: list[Alias] = field(default_factory=list)
+    """The names that `model_dump()` gives to the fields that have an alias."""
     derived: set[str | int] = field(default_factory=set)
     """The names of the fields that it computes. pydantic reports them as unknown."""
     labels: set[Any] = field(default_factory=set)
@@ -53,16 +51,14 @@ class Declarations:
         self._by_schema: dict[int, Declaration] = {}
         self.hides_errors = False
         """True if the type has a constructor or a fallback that keeps unknown fields from being reported."""
+        self.misread: list[tuple[Declaration, Alias]] = []
+        """The declared names that a write would remove, or that would hide what it has written."""
         self._pending: list[tuple[Declaration, dict[str, Any]]] = []
         self._outermost = list(dict.fromkeys(self._find(schema)))
         while self._pending:  # Recursion would limit the number of classes that can refer to each other.
             self._add_fields(*self._pending.pop())
         self.is_lossy = any(found.is_lossy for found in self._by_schema.values())
-        self.with_aliases = [found for found in self._by_schema.values() if found.aliases]
-        aliases = [(owner, alias) for owner in self.with_aliases for alias in owner.aliases]
-        self.alias_names = {alias.name for _, alias in aliases}
-        self.ambiguous = [(owner, alias) for owner, alias in aliases if not alias.is_python_name]
-        """The fields that have a second name by their declaration, with their classes."""
+        self.with_python_names = [found for found in self._by_schema.values() if found.python_names]
 
     def skipped(self, unknown: Iterable[Path]) -> dict[Declaration, list[str]]:
         """Return the sorted names of the unknown fields that belong to each lossy class."""
@@ -129,16 +125,20 @@ class Declarations:
 
     def _add_fields(self, declared: Declaration, fields: dict[str, Any]) -> None:
         written = {name: found.get("serialization_alias", name) for name, found in fields.items()}
-        taken = {*written.values(), *declared.derived}
+        taken = set(written.values())
         for name, found in fields.items():
             inner = list(dict.fromkeys(self._find(found["schema"])))
-            is_fallback = False
-            for path in dict.fromkeys([*_paths(found.get("validation_alias")), (name,)]):
+            own = (written[name],)
+            paths = list(dict.fromkeys([*_paths(found.get("validation_alias")), (name,)]))
+            for rank, path in enumerate(paths):
                 declared.inner.setdefault(path[0], []).extend(inner)
-                is_fallback |= path == (written[name],)
-                if path[0] not in taken:
-                    is_python_name = is_fallback and path == (name,)
-                    declared.aliases.append(Alias(str(path[0]), written[name], is_python_name))
+                alias = Alias(".".join(map(str, path)), written[name])
+                if path == own or (path[0] in taken and own in paths[:rank]):
+                    continue  # A fallback to another field of the class stays in the document.
+                if path == (name,) and own in paths and name not in taken:
+                    declared.python_names.append(alias)
+                else:
+                    self.misread.append((declared, alias))
 
 
 def _paths(alias: Any) -> list[Path]:

@@ -6,8 +6,8 @@ Invariants:
 - A typed value is stored only if its own type can read it back.
 - In a transaction, a stored field that the type does not know stays with the object that was read from it. If
   that cannot be ensured, the write fails.
-- A field has one stored name. A type that reads a field from a second name is never written, and a
-  transaction does not move a field from its Python name. Only the type's own validators rename fields.
+- A type that reads a field from a name that it does not write, other than the Python name, is never written.
+- A transaction removes a stored name only if the type moves its content to a field, and it then warns.
 - Elsewhere, a read warns about each unknown field that pydantic reports, unless its class configures `extra`.
 """
 
@@ -110,8 +110,9 @@ def _strict_errors(model: Any, text: bytes | str) -> list[tuple[str, Path]]:
 
 def _round_trip_errors(model: Any, text: bytes | str) -> list[tuple[str, Path]]:
     """Approximate `_strict_errors` by the names that a round trip loses. Their places are not known."""
-    lost = _lost_names(json.loads(text), _dump(model, _validate(model, text)), set())
-    return [(_UNKNOWN_FIELD_ERRORS[0], (name,)) for name in lost]
+    stored, written = json.loads(text), _dump(model, _validate(model, text))
+    moved = _moved_names(model, stored, written)
+    return [(_UNKNOWN_FIELD_ERRORS[0], (name,)) for name in _lost_names(stored, written) if name not in moved]
 
 
 def _unknown_names(model: Any, text: bytes | str) -> set[Any]:
@@ -190,13 +191,12 @@ def _serialize(value: Any, model: Any) -> Any:
     kind = get_origin(model) or model
     if isinstance(kind, type) and _is_model(kind) and not isinstance(value, kind):
         raise ValueError(f"it is not a valid {_name(model)}, but a {type(value).__name__}")
-    if ambiguous := _declarations(model).ambiguous:
-        owner, alias = ambiguous[0]
+    if misread := _declarations(model).misread:
+        owner, alias = misread[0]
         raise ValueError(
             f"{owner.name} reads a field from {alias.name}, but writes it to {alias.written}, so a write "
-            "could move or hide stored data. Give the field one name with Field(alias=...), or rename the "
-            'input in a model_validator(mode="before"). To store a value that you never update, put its '
-            'model_dump(mode="json")'
+            "could move or hide stored data. Replace its validation_alias and serialization_alias with one "
+            "Field(alias=...) that names the stored field. If the model parses other input, store another one"
         )
     try:
         document = _dump(model, value)
@@ -307,10 +307,7 @@ def _loss(value: Any, read_back: Any, model: Any, text: str) -> str:
     if _drifts(read_back, model, text):
         return "a validator changes it at each read; convert the data before you create the model"
     if (unread := _unknown_names(model, text)) and _contents(model, read_back) != _contents(model, value):
-        return (
-            f"it writes {', '.join(sorted(map(str, unread)))}, but does not read that; avoid init=False, and "
-            "an alias that names another field"
-        )
+        return f"it writes {', '.join(sorted(map(str, unread)))}, but does not read that; avoid init=False"
     return ""
 
 
@@ -397,13 +394,12 @@ class _Reading:
     """A typed value as a transaction has read it, with the stored fields that its type does not know."""
 
     def __init__(self, key: bytes, stored: bytes, model: Any) -> None:
+        self.key = key
         self.model = model
         self.value = _decode(key, stored, model)
         self.unknown: dict[int, dict[str, Any]] = {}
         """The unknown fields of the objects inside the value, by their `id`."""
         self.of_root: dict[str, Any] = {}
-        self.lost: list[str] = []
-        """The names of the unknown fields whose objects could not be identified."""
         document = json.loads(stored)
         flagged = _unknown_names(model, stored)
         # pydantic 2.14 raises AttributeError for a dataclass with slots: findings/pydantic_extra_on_slots.sh.
@@ -415,22 +411,37 @@ class _Reading:
         written = _dump(model, self.value)
         _attach(self.value, written, self.unknown)
         self.of_root = self.unknown.pop(id(self.value), {})
-        self.aliases = list(_aliases(model, self.value, document))
-        """The names in the stored value that a write would replace with their fields' own names."""
-        for name in _lost_names(document, written, flagged):
-            is_alias = any(name == alias.name for alias in self.aliases)
-            if isinstance(document, dict) and name in document and name not in written and not is_alias:
+        self.moved: list[str] = []
+        """The stored names whose contents a write puts under other names."""
+        self.duplicates: list[Alias] = []
+        """The fields that are stored under both their own and their Python names."""
+        self._replace_python_names(document)
+        declarations = _declarations(model)
+        # A name that the type reads but leaves in place is a fallback. A constructor hides which those are.
+        fallbacks = flagged | {alias.name for _, alias in declarations.misread}
+        moved = set() if declarations.hides_errors else _moved_names(model, document, written) - fallbacks
+        self.moved += sorted(moved)
+        for name in _lost_names(document, written):
+            if isinstance(document, dict) and name in document and name not in written and name not in moved:
                 self.of_root[name] = written[name] = document[name]
-        self.lost = _lost_names(document, written, flagged | _declarations(model).alias_names)
+        self.lost = [name for name in _lost_names(document, written) if name not in moved]
+        """The names of the unknown fields whose objects could not be identified."""
 
-
-def _aliases(model: Any, value: Any, document: Any) -> Iterator[Alias]:
-    """Yield the aliases in a value's document, except those in a nested TypedDict, which is a plain dict."""
-    classes = _declarations(model).with_aliases
-    for part, place in _places(value, document) if classes else ():
-        if isinstance(place, dict) and (part is value or is_typed(part)):
-            for declared in (found for found in classes if type(part) is found.kind):
-                yield from (alias for alias in declared.aliases if alias.name in place)
+    def _replace_python_names(self, stored: Any) -> None:
+        """Give the fields that `stored` has under their Python names the names that the type writes."""
+        classes = _declarations(self.model).with_python_names
+        # The walk enters a field only after it has been renamed, and so finds the names inside it too.
+        for part, place in _places(self.value, stored) if classes else ():
+            # A nested TypedDict is indistinguishable from other dicts.
+            if not isinstance(place, dict) or not (part is self.value or is_typed(part)):
+                continue
+            for alias in (one for found in classes if type(part) is found.kind for one in found.python_names):
+                if alias.name in place and alias.written in place:
+                    self.duplicates.append(alias)
+                elif alias.name in place:
+                    self.moved.append(alias.name)
+                    for name in list(place):  # `_places` relies on the order of a dataclass's fields.
+                        place[alias.written if name == alias.name else name] = place.pop(name)
 
 
 def _take_extra(instance: Any, names: set[Any]) -> dict[str, Any]:
@@ -497,21 +508,62 @@ def _add(place: dict[str, Any], instance: Any, unknown: dict[str, Any]) -> None:
         place.setdefault(name, _dump(Any, present.get_secret_value() if _secrets([present]) else present))
 
 
-def _lost_names(stored: Any, written: Any, flagged: set[Any]) -> list[str]:
-    """Return the names that are rarer in `written` than in `stored`, except those that were only renamed."""
-    old, new = (
-        [member for part in _parts(document) if isinstance(part, dict) for member in part.items()]
-        for document in (stored, written)
-    )
-    balance = Counter(name for name, _ in old)
-    balance.subtract(name for name, _ in new)
-    gained = {json.dumps(member) for name, member in new if balance[name] < 0}
-    lost = (
-        name
-        for name, member in old
-        if balance[name] > 0 and (name in flagged or json.dumps(member) not in gained)
-    )
-    return list(dict.fromkeys(lost))
+def _fields(document: Any, path: Path = ()) -> Iterator[tuple[Path, dict[str, Any]]]:
+    """Yield the path of each field, and the dict that has it. A path omits indices, as lists get sorted."""
+    if isinstance(document, dict):
+        for name, content in document.items():
+            yield (*path, name), document
+            yield from _fields(content, (*path, name))
+    elif isinstance(document, list):
+        for content in document:
+            yield from _fields(content, path)
+
+
+def _lost_fields(stored: Any, written: Any) -> list[tuple[str, dict[str, Any]]]:
+    """Return the name and the dict of each outermost field whose path is rarer in `written`."""
+    fields = list(_fields(stored))
+    lost = Counter(path for path, _ in fields) - Counter(path for path, _ in _fields(written))
+    return [(str(path[-1]), place) for path, place in fields if path in lost and path[:-1] not in lost]
+
+
+def _lost_names(stored: Any, written: Any) -> list[str]:
+    return list(dict.fromkeys(name for name, _ in _lost_fields(stored, written)))
+
+
+def _moved_names(model: Any, stored: Any, written: Any) -> set[str]:
+    """Return the lost names whose contents validation moves unchanged to another field.
+
+    Equal contents do not prove a move, because an unknown field can equal a default. This function therefore
+    replaces each content with a marker, and checks whether that reaches a field.
+    """
+    if not (lost := _lost_fields(stored, written)):
+        return set()
+    added = [place[name] for name, place in _lost_fields(written, stored)]
+    contents = {json.dumps(part, sort_keys=True) for part in _parts(added)}
+    unmatched = {name for name, place in lost if json.dumps(place[name], sort_keys=True) not in contents}
+    candidates = {name for name, _ in lost} - unmatched
+    moved: set[str] = set()
+    while pending := candidates - moved:
+        markers = {name: f"moved field {number}" for number, name in enumerate(pending)}
+        marked = json.loads(json.dumps(stored))
+        for name, place in _lost_fields(marked, written):
+            place[name] = markers.get(name, place[name])
+        reached = _field_inputs(model, json.dumps(marked))
+        if not (found := {name for name in pending if markers[name] in reached}):
+            break
+        moved |= found  # An error at one marker hides the valid ones until the next round.
+    return moved
+
+
+def _field_inputs(model: Any, text: str) -> set[str]:
+    """Return the strings that a document passes to fields: all if it is valid, or else the invalid ones."""
+    try:
+        parts = list(_parts(_dump(model, _validate(model, text))))
+    except pydantic.ValidationError as error:
+        parts = [found["input"] for found in error.errors() if found["type"] not in _UNKNOWN_FIELD_ERRORS]
+    except Exception:  # A validator can raise anything for an input that it does not expect.
+        parts = []
+    return {part for part in parts if isinstance(part, str)}
 
 
 def lossy_class(document: Any) -> str:
@@ -564,17 +616,18 @@ class Readings:
         for reading in readings:
             unknown |= reading.unknown
         objects = {id(part): part for part in _parts(value) if is_typed(part)}
-        lost: list[str] = []
+        copied = [one for one in readings if one.key != key and objects.keys() & map(id, one.objects)]
+        lost = [name for reading in copied for name in reading.lost]
         own = [reading for reading in self._by_key.get(key, ()) if type(reading.value) is type(value)]
         if own:
             source = next((one for one in own if any(id(part) in objects for part in one.objects)), own[-1])
             lost += source.lost
-            if source.aliases:
-                alias = source.aliases[0]
+            if source.duplicates:
+                alias = source.duplicates[0]
                 raise ValueError(
-                    f"its model writes the stored field {alias.name} as {alias.written}, where other "
-                    "programs may not find it. Put models themselves instead of their model_dump(), and give "
-                    "a stored value the model's names with update(key, dict, change)"
+                    f"the stored value has both {alias.written} and {alias.name}, which its model reads as "
+                    f"one field. Stop the programs that write {alias.name}, and then merge the two with "
+                    "update(key, dict, change)"
                 )
         if own and source.unknown:
             read = {id(part) for reading in readings for part in reading.objects}
@@ -602,6 +655,12 @@ class Readings:
         if lost:
             raise _could_lose(lost[0])
         _check_unwritten(value, model, document)
+        if own and source.moved:
+            _warn(
+                f"This write moves the stored field {source.moved[0]} to another name, so programs that only "
+                "know the old name lose it. While such programs run, keep the stored name with "
+                "Field(alias=...). If the name comes from model_dump(), pass by_alias=True to that call."
+            )
         return document
 
     def check_replacement(self, key: bytes, value: Any, stored: bytes) -> None:

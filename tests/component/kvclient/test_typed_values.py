@@ -353,6 +353,7 @@ async def test_update_refuses_a_key_that_a_typed_dict_does_not_declare(
     assert (await kv.get("k")).json() == stored
 
 
+@pytest.mark.filterwarnings("ignore:This write moves the stored field Row")
 async def test_other_dicts_and_open_typed_dicts_take_any_key(kv: kvclient.AsyncClient) -> None:
     await kv.put_many({"shelf": Shelf(1, [{"name": "tea"}], {"Row": "a"}), "open": TEA}, as_json=True)
     await kv.update("open", OpenProduct, lambda product: product.update(colour="red"))
@@ -699,8 +700,20 @@ class Flattened(BaseModel):
     login: str = Field(validation_alias=AliasPath("user", "login"))
 
 
-class PrefersPythonName(BaseModel):
-    full_name: str = Field(validation_alias=AliasChoices("full_name", "name"), serialization_alias="name")
+class PrefersOtherField(BaseModel):
+    name: str
+    display: str = Field(validation_alias=AliasChoices("name", "display"))
+
+
+class FirstTag(BaseModel):
+    tags: str = Field(validation_alias=AliasPath("tags", 0))
+
+
+class ComputesOldName(OldName):
+    @computed_field
+    @property
+    def full_name(self) -> str:
+        return self.name
 
 
 @pytest.mark.parametrize(
@@ -714,11 +727,13 @@ class PrefersPythonName(BaseModel):
         (Team, {"members": []}, "full_name"),
         (Shipment, {"billing": "here"}, "billing"),
         (Visit, {"ts": 1}, "ts"),
-        (Flattened, {"user": {"login": "ada"}}, "user"),
-        (PrefersPythonName, {"name": "ada"}, "full_name"),
+        (Flattened, {"user": {"login": "ada"}}, "user.login"),
+        (PrefersOtherField, {"name": "ada", "display": "eve"}, "name"),
+        (FirstTag, {"tags": ["a", "b"]}, "tags.0"),
+        (ComputesOldName, {"full_name": "ada"}, "full_name"),
     ],
 )
-@pytest.mark.filterwarnings("error")
+@pytest.mark.filterwarnings("ignore:PrefersOtherField has skipped")
 async def test_model_that_reads_a_field_from_a_name_that_it_does_not_write_is_read_only(
     kv: kvclient.AsyncClient, model: Any, stored: Any, alias: str
 ) -> None:
@@ -733,13 +748,6 @@ async def test_model_that_reads_a_field_from_a_name_that_it_does_not_write_is_re
         with pytest.raises(InvalidArgument, match=refusal):
             await kv.put("k", json=[value])
     assert [item.json() async for item in kv.range()] == [stored]
-
-
-@pytest.mark.parametrize("model", [Visit, Flattened])
-async def test_dump_of_a_read_only_model_is_read_back(kv: kvclient.AsyncClient, model: Any) -> None:
-    value = model.model_validate({"ts": 1, "user": {"login": "ada"}})
-    await kv.put("k", json=value.model_dump(mode="json"))
-    assert (await kv.get("k")).json(model) == value
 
 
 async def test_transaction_does_not_replace_a_fallback_with_a_dump(kv: kvclient.AsyncClient) -> None:
@@ -772,27 +780,62 @@ class CardDict(TypedDict):
     card_number: str
 
 
-@pytest.mark.parametrize(
-    ("model", "stored", "name"),
-    [
-        (Wallet, {"saved_cards": []}, "saved_cards"),
-        (OpenWallet, {"saved_cards": []}, "saved_cards"),
-        (ClosedWallet, {"saved_cards": []}, "saved_cards"),
-        (Wallet, {"savedCards": [{"card_number": "1"}]}, "card_number"),
-        (Wallet, {"savedCards": [], "dailyLimit": "1", "daily_limit": "2"}, "daily_limit"),
-        (CardDict, {"card_number": "1"}, "card_number"),
-        (list[CardDict], [{"card_number": "1"}], "card_number"),
-    ],
-)
-async def test_update_does_not_move_a_field_that_is_stored_under_its_python_name(
-    kv: kvclient.AsyncClient, model: Any, stored: Any, name: str
+@pytest.mark.parametrize("model", [Wallet, OpenWallet, ClosedWallet])
+async def test_field_that_is_stored_under_its_python_name_leaves_no_copy(
+    kv: kvclient.AsyncClient, model: type[Wallet]
 ) -> None:
-    await kv.put("k", json=stored)
-    with pytest.raises(InvalidArgument, match=f"stored field {name}"):
+    def change(wallet: Wallet) -> None:
+        del wallet.saved_cards[0]
+        wallet.daily_limit += 1
+
+    cards = [{"card_number": "1"}, {"card_number": "2", "bank": "b"}]
+    await kv.put("k", json={"saved_cards": cards, "daily_limit": 5})
+    with pytest.warns(RuntimeWarning, match="moves the stored field saved_cards") as caught:
+        await kv.update("k", model, change)
+    assert [warning.filename for warning in caught] == [__file__]
+    assert (await kv.get("k")).json() == {"savedCards": [{"cardNumber": "2", "bank": "b"}], "dailyLimit": "6"}
+    with warnings.catch_warnings(action="error"):
         await kv.update("k", model, lambda _: None)
-    assert (await kv.get("k")).json() == stored
 
 
+async def test_nested_typed_dict_moves_a_field_from_its_python_name(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json=[{"card_number": "1"}])
+    with pytest.warns(RuntimeWarning, match="moves the stored field card_number"):
+        await kv.update("k", list[CardDict], lambda _: None)
+    assert (await kv.get("k")).json() == [{"cardNumber": "1"}]
+
+
+class Customer(BaseModel, alias_generator=to_camel):
+    main_card: SavedCard
+
+
+@pytest.mark.filterwarnings("ignore:This write moves")
+async def test_value_can_be_updated_after_a_patch_with_a_dump(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json={"mainCard": {"cardNumber": "1"}})
+    await kv.update("k", Customer, lambda old: old.model_copy(update={"main_card": {"card_number": "2"}}))
+    await kv.update("k", Customer, lambda _: None)
+    assert (await kv.get("k")).json() == {"mainCard": {"cardNumber": "2"}}
+
+
+class PrefersPythonName(BaseModel):
+    card_number: str = Field(
+        validation_alias=AliasChoices("card_number", "cardNumber"), serialization_alias="cardNumber"
+    )
+
+
+@pytest.mark.parametrize("model", [SavedCard, CardDict, PrefersPythonName])
+async def test_update_fails_if_a_field_is_stored_under_both_of_its_names(
+    kv: kvclient.AsyncClient, model: Any
+) -> None:
+    await kv.put("k", json={"cardNumber": "1"})
+    await kv.update("k", model, lambda _: None)
+    await kv.update("k", dict, lambda card: card.update(card_number="2"))
+    with pytest.raises(InvalidArgument, match="both cardNumber and card_number"):
+        await kv.update("k", model, lambda _: None)
+    assert (await kv.get("k")).json() == {"cardNumber": "1", "card_number": "2"}
+
+
+@pytest.mark.filterwarnings("error")
 async def test_copy_of_a_value_with_python_names_has_each_field_once(kv: kvclient.AsyncClient) -> None:
     await kv.put("k", json={"saved_cards": [{"card_number": "1"}], "daily_limit": 5, "bank": "b"})
     async with kv.transaction() as t:
@@ -904,6 +947,67 @@ async def test_type_that_hides_its_newer_fields_keeps_them_or_fails(
     assert [item.json() async for item in kv.range()] == [[TEA], {**TEA, "name": "oil"}]
 
 
+class Flagged(BaseModel):
+    is_archived: bool = False
+    note: str | None = None
+    item: Slotted | None = None
+
+
+class FlaggedWithConstructor(Flagged):
+    def __init__(self, **fields: Any) -> None:
+        super().__init__(**fields)
+
+
+class FlaggedWithFilter(Flagged):
+    @model_validator(mode="before")
+    @classmethod
+    def keep_known(cls, data: Any) -> Any:
+        return {name: data[name] for name in data if name in cls.model_fields}
+
+
+@pytest.mark.parametrize("model", [FlaggedWithConstructor, FlaggedWithFilter])
+async def test_newer_field_that_equals_a_default_is_not_taken_for_its_old_name(
+    kv: kvclient.AsyncClient, model: Any
+) -> None:
+    await kv.put("k", json={"is_verified": False, "owner": None})
+    await kv.update("k", model, lambda _: None)
+    assert (await kv.get("k")).json() == {**Flagged().model_dump(), "is_verified": False, "owner": None}
+
+
+async def test_default_of_another_object_does_not_hide_a_lost_field(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json={"item": {"name": "tea", "note": "fragile"}})
+    with pytest.raises(InvalidArgument, match="stored field note"):
+        await kv.update("k", Flagged, lambda _: None)
+
+
+class FallbackInConstructor(BaseModel):
+    shipping: str
+
+    def __init__(self, **fields: Any) -> None:
+        super().__init__(**{"shipping": fields.get("billing"), **fields})
+
+
+async def test_fallback_in_a_constructor_is_kept(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json={"billing": "here"})
+    await kv.update("k", FallbackInConstructor, lambda _: None)
+    assert (await kv.get("k")).json() == {"billing": "here", "shipping": "here"}
+
+
+@pytest.mark.parametrize("model", [Slotted, WithConstructor])
+async def test_move_to_another_key_does_not_drop_hidden_fields(kv: kvclient.AsyncClient, model: Any) -> None:
+    async def move(target: str) -> None:
+        async with kv.transaction() as t:
+            items = (await t.get("k")).json(list[model])
+            t.delete("k")
+            t.put(target, json=items)
+
+    await kv.put("k", json=[TEA])
+    with pytest.raises(InvalidArgument, match="stored field count"):
+        await move("other")
+    await move("k")  # The error gives this advice for dropping the field.
+    assert (await kv.get("k")).json() == [{"name": "tea"}]
+
+
 async def test_transaction_keeps_the_newer_fields_of_what_it_has_decoded(kv: kvclient.AsyncClient) -> None:
     await kv.put_many({"copied": TEA, "list": [TEA, JAM], "unrelated": TEA}, as_json=True)
     async with kv.transaction() as t:
@@ -947,8 +1051,25 @@ class Migrated(BaseModel):
 
 async def test_update_does_not_keep_a_field_that_the_model_has_migrated(kv: kvclient.AsyncClient) -> None:
     await kv.put("k", json={"name": "old", "price": 3})
-    await kv.update("k", Migrated, lambda _: Migrated(title="new"))
+    with pytest.warns(RuntimeWarning, match="moves the stored field name"):
+        await kv.update("k", Migrated, lambda _: Migrated(title="new"))
     assert (await kv.get("k")).json() == {"title": "new", "price": 3}
+
+
+class MigratedFlag(Migrated):
+    title: bool = False  # type: ignore[assignment]
+
+
+class Catalogue(BaseModel):
+    flags: list[MigratedFlag]
+    labels: Annotated[dict[str, str], AfterValidator(lambda old: {name.lower(): old[name] for name in old})]
+
+
+@pytest.mark.filterwarnings("ignore:This write moves")
+async def test_validators_may_move_a_default_and_the_keys_of_a_dict(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json={"flags": [{"name": False}], "labels": {"A": "x"}})
+    await kv.update("k", Catalogue, lambda catalogue: setattr(catalogue.flags[0], "title", True))
+    assert (await kv.get("k")).json() == {"flags": [{"title": True}], "labels": {"a": "x"}}
 
 
 async def test_update_writes_nothing_if_the_new_value_is_invalid(kv: kvclient.AsyncClient) -> None:
