@@ -35,6 +35,8 @@ class Declaration:
     """True if it drops unknown fields without being configured to."""
     inner: dict[str | int, list[Declaration]] = field(default_factory=dict)
     """The outermost classes in each field, under each name of that field."""
+    written: set[str] = field(default_factory=set)
+    """The names of its fields in a document."""
     python_names: list[Alias] = field(default_factory=list)
     """The names that `model_dump()` gives to the fields that have an alias."""
     derived: set[str | int] = field(default_factory=set)
@@ -59,6 +61,15 @@ class Declarations:
             self._add_fields(*self._pending.pop())
         self.is_lossy = any(found.is_lossy for found in self._by_schema.values())
         self.with_python_names = [found for found in self._by_schema.values() if found.python_names]
+
+    def names_of(self, part: Any, place: Any) -> set[str] | None:
+        """Return the field names of an object whose document is `place`, or None if it is a plain dict."""
+        classes = [found for found in self._by_schema.values() if type(part) is found.kind]
+        if isinstance(part, dict) and isinstance(place, dict):
+            # Only its keys tell a TypedDict from other dicts.
+            if not (classes := [found for found in classes if place.keys() <= found.written]):
+                return None
+        return {name for found in classes for name in found.written}
 
     def skipped(self, unknown: Iterable[Path]) -> dict[Declaration, list[str]]:
         """Return the sorted names of the unknown fields that belong to each lossy class."""
@@ -125,7 +136,7 @@ class Declarations:
 
     def _add_fields(self, declared: Declaration, fields: dict[str, Any]) -> None:
         written = {name: found.get("serialization_alias", name) for name, found in fields.items()}
-        taken = set(written.values())
+        taken = declared.written = set(written.values())
         for name, found in fields.items():
             inner = list(dict.fromkeys(self._find(found["schema"])))
             own = (written[name],)

@@ -7,7 +7,7 @@ Invariants:
 - In a transaction, a stored field that the type does not know stays with the object that was read from it. If
   that cannot be ensured, the write fails.
 - A type that reads a field from a name that it does not write, other than the Python name, is never written.
-- A transaction removes a stored name only if the type moves its content to a field, and it then warns.
+- A transaction removes a stored field only if the type moves its content to another one, and it then warns.
 - Elsewhere, a read warns about each unknown field that pydantic reports, unless its class configures `extra`.
 """
 
@@ -18,12 +18,12 @@ import json
 import math
 import os
 import warnings
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache
 from itertools import product
-from typing import Any, get_origin
+from typing import Any, NamedTuple, get_origin
 
 from kvclient._declarations import Alias, Declaration, Declarations, Path
 from kvclient.errors import InvalidArgument, InvalidJson
@@ -75,8 +75,18 @@ def _dump(model: Any, value: Any) -> Any:
 
 def _contents(model: Any, value: Any) -> Counter[str]:
     """Return the parts of a value's document without their order, which is arbitrary for a set."""
-    parts = _parts(_dump(model, value))
-    return Counter(type(part).__name__ if isinstance(part, dict | list) else repr(part) for part in parts)
+    return Counter(_outline(_dump(model, value)))
+
+
+def _outline(document: Any) -> list[str]:
+    """Return the parts of a document in their order, without the names of its fields."""
+    return [type(part).__name__ if isinstance(part, dict | list) else repr(part) for part in _parts(document)]
+
+
+def _changes_meaning(model: Any, text: str, variant: str) -> bool:
+    """Return True if two texts give different values, apart from parts that differ at each read."""
+    before, other, after = (_contents(model, _validate(model, one)) for one in (text, variant, text))
+    return other != before if before == after else bool((before & after) - other)
 
 
 def _problems(error: pydantic.ValidationError) -> list[tuple[str, str]]:
@@ -110,9 +120,10 @@ def _strict_errors(model: Any, text: bytes | str) -> list[tuple[str, Path]]:
 
 def _round_trip_errors(model: Any, text: bytes | str) -> list[tuple[str, Path]]:
     """Approximate `_strict_errors` by the names that a round trip loses. Their places are not known."""
-    stored, written = json.loads(text), _dump(model, _validate(model, text))
-    moved = _moved_names(model, stored, written)
-    return [(_UNKNOWN_FIELD_ERRORS[0], (name,)) for name in _lost_names(stored, written) if name not in moved]
+    value, stored = _validate(model, text), json.loads(text)
+    lost = _lost_fields(model, value, stored, _dump(model, value), set())
+    moved = _moved_names(model, stored, lost)
+    return [(_UNKNOWN_FIELD_ERRORS[0], (field.name,)) for field in lost if field.name not in moved]
 
 
 def _unknown_names(model: Any, text: bytes | str) -> set[Any]:
@@ -195,8 +206,9 @@ def _serialize(value: Any, model: Any) -> Any:
         owner, alias = misread[0]
         raise ValueError(
             f"{owner.name} reads a field from {alias.name}, but writes it to {alias.written}, so a write "
-            "could move or hide stored data. Replace its validation_alias and serialization_alias with one "
-            "Field(alias=...) that names the stored field. If the model parses other input, store another one"
+            "could move or hide stored data. Once all stored values use one name, declare it with "
+            "Field(alias=...) instead of validation_alias and serialization_alias. If the model parses other "
+            "input, store another model"
         )
     try:
         document = _dump(model, value)
@@ -209,6 +221,9 @@ def _serialize(value: Any, model: Any) -> Any:
         raise ValueError(f"it is not a valid {_name(model)}: {_describe(_problems(error))}") from None
     if loss := _loss(value, read_back, model, text):
         raise ValueError(f"{_name(model)} would not be read back as it is: {loss}")
+    # A dict in place of an object, as a patch with `model_copy` leaves it, still has the Python names.
+    for alias in _replace_python_names(model, read_back, document)[1]:
+        raise ValueError(f"it has both {alias.written} and {alias.name}, which are one field; remove one")
     return document
 
 
@@ -402,46 +417,58 @@ class _Reading:
         self.of_root: dict[str, Any] = {}
         document = json.loads(stored)
         flagged = _unknown_names(model, stored)
+        collected: set[Any] = set()
         # pydantic 2.14 raises AttributeError for a dataclass with slots: findings/pydantic_extra_on_slots.sh.
         with suppress(AttributeError, pydantic.ValidationError):
             self.value = _validate(model, stored, extra="allow") if flagged else self.value
+            collected = flagged
         self.objects = [part for part in _parts(self.value) if is_typed(part)]
         """All objects as they were read. This list keeps their ids from being reused."""
         self.unknown = {id(part): found for part in self.objects if (found := _take_extra(part, flagged))}
         written = _dump(model, self.value)
+        self.forms = [set(written), set(_members(type(self.value)))] if isinstance(written, dict) else []
+        """The outermost names of a copy of the value, with and without aliases."""
         _attach(self.value, written, self.unknown)
         self.of_root = self.unknown.pop(id(self.value), {})
-        self.moved: list[str] = []
-        """The stored names whose contents a write puts under other names."""
-        self.duplicates: list[Alias] = []
-        """The fields that are stored under both their own and their Python names."""
-        self._replace_python_names(document)
+        renamed, self.duplicates = _replace_python_names(model, self.value, document)
+        lost = _lost_fields(model, self.value, document, written, collected)
         declarations = _declarations(model)
         # A name that the type reads but leaves in place is a fallback. A constructor hides which those are.
         fallbacks = flagged | {alias.name for _, alias in declarations.misread}
-        moved = set() if declarations.hides_errors else _moved_names(model, document, written) - fallbacks
-        self.moved += sorted(moved)
-        for name in _lost_names(document, written):
-            if isinstance(document, dict) and name in document and name not in written and name not in moved:
-                self.of_root[name] = written[name] = document[name]
-        self.lost = [name for name in _lost_names(document, written) if name not in moved]
+        moved = set() if declarations.hides_errors else _moved_names(model, document, lost) - fallbacks
+        self.moved = [alias.name for alias in renamed] + sorted(moved)
+        """The stored names whose contents a write puts under other names."""
+        kept = [field for field in lost if field.name not in moved]
+        self.of_root |= {field.name: document[field.name] for field in kept if field.place is document}
+        self.lost = [field.name for field in kept if field.place is not document]
         """The names of the unknown fields whose objects could not be identified."""
 
-    def _replace_python_names(self, stored: Any) -> None:
-        """Give the fields that `stored` has under their Python names the names that the type writes."""
-        classes = _declarations(self.model).with_python_names
-        # The walk enters a field only after it has been renamed, and so finds the names inside it too.
-        for part, place in _places(self.value, stored) if classes else ():
-            # A nested TypedDict is indistinguishable from other dicts.
-            if not isinstance(place, dict) or not (part is self.value or is_typed(part)):
-                continue
-            for alias in (one for found in classes if type(part) is found.kind for one in found.python_names):
-                if alias.name in place and alias.written in place:
-                    self.duplicates.append(alias)
-                elif alias.name in place:
-                    self.moved.append(alias.name)
-                    for name in list(place):  # `_places` relies on the order of a dataclass's fields.
-                        place[alias.written if name == alias.name else name] = place.pop(name)
+    def unknown_names(self) -> list[str]:
+        """Return the names of all stored fields that the type does not know."""
+        return [name for fields in (self.of_root, self.lost, *self.unknown.values()) for name in fields]
+
+
+def _replace_python_names(model: Any, value: Any, document: Any) -> tuple[list[Alias], list[Alias]]:
+    """Give the fields that a value's document has under their Python names the names that the type writes.
+
+    Returns:
+        The renamed fields, and those that the document has under both names, which remain as they are.
+    """
+    renamed, duplicates = [], []
+    classes = _declarations(model).with_python_names
+    # The walk enters a field only after it has been renamed, and so finds the names inside it too.
+    for part, place in _places(value, document) if classes else ():
+        # A nested TypedDict is indistinguishable from other dicts.
+        if not isinstance(place, dict) or not (part is value or is_typed(part)):
+            continue
+        for alias in (one for found in classes if type(part) is found.kind for one in found.python_names):
+            if alias.name in place and alias.written in place:
+                duplicates.append(alias)
+            elif alias.name in place:
+                renamed.append(alias)
+                for name in list(place):  # `_places` relies on the order of a dataclass's fields.
+                    place[alias.written if name == alias.name else name] = place.pop(name)
+    return renamed, duplicates
 
 
 def _take_extra(instance: Any, names: set[Any]) -> dict[str, Any]:
@@ -465,10 +492,13 @@ def _attach(value: Any, document: Any, unknown: dict[int, dict[str, Any]]) -> li
     if not unknown:
         return []
     # A custom serializer may have moved an object, so a place must also equal the object's own serialization.
+    # The names can differ, because a standard dataclass inherits the aliases of the model that contains it.
     places = [
         (part, place)
         for part, place in _places(value, document)
-        if id(part) in unknown and isinstance(place, dict) and place == _dump(type(part), part)
+        if id(part) in unknown
+        and isinstance(place, dict)
+        and _outline(place) == _outline(_dump(type(part), part))
     ]
     for part, place in places:
         _add(place, part, unknown[id(part)])
@@ -502,68 +532,90 @@ def _places(value: Any, document: Any) -> Iterator[tuple[Any, Any]]:
 
 def _add(place: dict[str, Any], instance: Any, unknown: dict[str, Any]) -> None:
     """Add stored fields to an object's document. Computed and excluded ones get their present values."""
-    declared = {*getattr(type(instance), "model_computed_fields", ()), *_excluded_names(instance)}
+    described = getattr(type(instance), "__pydantic_fields__", {})
+    fields = {name: described[name] for name in _excluded_names(instance)}
+    fields |= getattr(type(instance), "model_computed_fields", {})
+    attributes = {alias: name for name, field in fields.items() for alias in (name, field.alias)}
     for name, stored in unknown.items():
-        present = getattr(instance, name) if name in declared else stored
+        present = getattr(instance, attributes[name]) if name in attributes else stored
         place.setdefault(name, _dump(Any, present.get_secret_value() if _secrets([present]) else present))
 
 
-def _fields(document: Any, path: Path = ()) -> Iterator[tuple[Path, dict[str, Any]]]:
-    """Yield the path of each field, and the dict that has it. A path omits indices, as lists get sorted."""
-    if isinstance(document, dict):
-        for name, content in document.items():
-            yield (*path, name), document
-            yield from _fields(content, (*path, name))
-    elif isinstance(document, list):
-        for content in document:
-            yield from _fields(content, path)
+class _LostField(NamedTuple):
+    """A stored field that reading and writing its value removes."""
+
+    name: str
+    place: dict[str, Any]
+    """The part of the stored document that has the field."""
+    is_declared: bool
+    """True if its class has a field of this name, but does not write it."""
 
 
-def _lost_fields(stored: Any, written: Any) -> list[tuple[str, dict[str, Any]]]:
-    """Return the name and the dict of each outermost field whose path is rarer in `written`."""
-    fields = list(_fields(stored))
-    lost = Counter(path for path, _ in fields) - Counter(path for path, _ in _fields(written))
-    return [(str(path[-1]), place) for path, place in fields if path in lost and path[:-1] not in lost]
+def _by_path(document: Any) -> dict[Path, list[Any]]:
+    """Group the parts of a document by their paths. A path omits indices, because validators sort lists."""
+    found = defaultdict(list)
+    pending: deque[tuple[Path, Any]] = deque([((), document)])
+    while pending:
+        path, part = pending.popleft()
+        if isinstance(part, list):
+            pending += ((path, element) for element in part)
+        elif part is not None:
+            found[path].append(part)
+            pending += (((*path, name), part[name]) for name in (part if isinstance(part, dict) else ()))
+    return found
 
 
-def _lost_names(stored: Any, written: Any) -> list[str]:
-    return list(dict.fromkeys(name for name, _ in _lost_fields(stored, written)))
+def _lost_fields(model: Any, value: Any, stored: Any, written: Any, collected: set[Any]) -> list[_LostField]:
+    """Return the stored fields that are missing from the objects in `written`, which is the value's document.
 
-
-def _moved_names(model: Any, stored: Any, written: Any) -> set[str]:
-    """Return the lost names whose contents validation moves unchanged to another field.
-
-    Equal contents do not prove a move, because an unknown field can equal a default. This function therefore
-    replaces each content with a marker, and checks whether that reaches a field.
+    The elements of a list and the keys of a plain dict are no fields. Validators may remove or change them.
+    The unknown fields in `collected` stay with their objects, and so may vanish with a removed element.
     """
-    if not (lost := _lost_fields(stored, written)):
-        return set()
-    added = [place[name] for name, place in _lost_fields(written, stored)]
-    contents = {json.dumps(part, sort_keys=True) for part in _parts(added)}
-    unmatched = {name for name, place in lost if json.dumps(place[name], sort_keys=True) not in contents}
-    candidates = {name for name, _ in lost} - unmatched
-    moved: set[str] = set()
-    while pending := candidates - moved:
-        markers = {name: f"moved field {number}" for number, name in enumerate(pending)}
-        marked = json.loads(json.dumps(stored))
-        for name, place in _lost_fields(marked, written):
-            place[name] = markers.get(name, place[name])
-        reached = _field_inputs(model, json.dumps(marked))
-        if not (found := {name for name in pending if markers[name] in reached}):
-            break
-        moved |= found  # An error at one marker hides the valid ones until the next round.
+    lost = []
+    new = _by_path(written)
+    parts: dict[int, Any] = {}
+    for path, found in _by_path(stored).items():
+        places = [place for place in found if isinstance(place, dict)]
+        targets = new.get(path, [])
+        missing = Counter(name for place in places for name in place)
+        missing -= Counter(name for target in targets if isinstance(target, dict) for name in target)
+        if not missing:
+            continue
+        parts = parts or {id(place): part for part, place in _places(value, written)}
+        removed = len(places) - len(targets) if all(is_typed(parts.get(id(one))) for one in targets) else 0
+        declared = [(one, _declarations(model).names_of(parts.get(id(one)), one)) for one in targets]
+        objects = [
+            (one if isinstance(one, dict) else {}, names) for one, names in declared if names is not None
+        ]
+        for name, count in missing.items():
+            lacking = [names for target, names in objects if name not in target]
+            if lacking and not (name in collected and count <= removed):
+                is_declared = any(name in names for names in lacking)
+                lost += [_LostField(name, place, is_declared) for place in places if name in place]
+    return lost
+
+
+def _moved_names(model: Any, stored: Any, lost: list[_LostField]) -> set[str]:
+    """Return the names of the lost fields whose contents a validator passes to other fields.
+
+    Equal contents would not prove a move, because an unknown field can equal a default. This function
+    therefore replaces each content for a moment, and checks whether that changes the value.
+    """
+    moved = set()
+    text = json.dumps(stored) if lost else ""
+    for name in {field.name for field in lost} - {field.name for field in lost if field.is_declared}:
+        originals = [(field.place, field.place[name]) for field in lost if field.name == name]
+        for place, _ in originals:
+            place[name] = "another content"
+        variant = json.dumps(stored)
+        for place, content in originals:
+            place[name] = content
+        try:
+            if _changes_meaning(model, text, variant):
+                moved.add(name)
+        except Exception:  # A validator can raise anything for a content that it reads and does not expect.
+            moved.add(name)
     return moved
-
-
-def _field_inputs(model: Any, text: str) -> set[str]:
-    """Return the strings that a document passes to fields: all if it is valid, or else the invalid ones."""
-    try:
-        parts = list(_parts(_dump(model, _validate(model, text))))
-    except pydantic.ValidationError as error:
-        parts = [found["input"] for found in error.errors() if found["type"] not in _UNKNOWN_FIELD_ERRORS]
-    except Exception:  # A validator can raise anything for an input that it does not expect.
-        parts = []
-    return {part for part in parts if isinstance(part, str)}
 
 
 def lossy_class(document: Any) -> str:
@@ -644,48 +696,85 @@ class Readings:
             document |= {name: _dump(Any, value[name]) for name in source.of_root if name in value}
         elif own and isinstance(document, dict) and id(value) not in unknown.keys() & objects.keys():
             _add(document, value, source.of_root)  # The value is a copy, or another object for the same key.
-        if not lost and (completed := json.dumps(document)) != plain:
+        if lost:
+            raise _could_lose(lost[0])
+        if (completed := json.dumps(document)) != plain:
             # A validator may still read a field that the model does not write, such as one that it migrates.
             try:
-                meanings = [_contents(model, _validate(model, text)) for text in (plain, completed)]
+                is_overridden = any(
+                    _changes_meaning(*one) for one in _variants(model, value, plain, completed)
+                )
             except pydantic.ValidationError as error:  # Its own text would show the value.
                 problems = _describe(_problems(error))
                 raise ValueError(f"the stored fields that it must keep make it invalid: {problems}") from None
-            lost = [*source.of_root] if own and meanings[0] != meanings[1] else []
-        if lost:
-            raise _could_lose(lost[0])
+            if is_overridden:
+                names = ", ".join(sorted({name for one in readings for name in one.unknown_names()}))
+                raise ValueError(
+                    f"it must keep the stored fields {names}, but its model reads one of them, which would "
+                    "override the change; remove that field first with update(key, dict, change)"
+                )
         _check_unwritten(value, model, document)
         if own and source.moved:
             _warn(
                 f"This write moves the stored field {source.moved[0]} to another name, so programs that only "
                 "know the old name lose it. While such programs run, keep the stored name with "
-                "Field(alias=...). If the name comes from model_dump(), pass by_alias=True to that call."
+                "Field(alias=...), and put models themselves instead of their model_dump()."
             )
         return document
 
     def check_replacement(self, key: bytes, value: Any, stored: bytes) -> None:
         """Raise ValueError if a plain value, or one of another type than was read, drops an unknown field."""
         own = self._by_key.get(key, ())
-        if any(reading.objects and type(reading.value) is type(value) for reading in own):
+        if not own:
+            self._warn_of_copy(key, value, stored)
+        elif not any(reading.objects and type(reading.value) is type(value) for reading in own):
+            for name in _absent([name for one in own for name in one.unknown_names()], stored):
+                raise _could_lose(name)
+
+    def _warn_of_copy(self, key: bytes, value: Any, stored: bytes) -> None:
+        """Warn if a value looks like one that was read from another key, but lacks its unknown fields.
+
+        A refusal would be wrong, because a copy cannot be told from a new value of the same class.
+        """
+        readings = [one for found in self._by_key.values() for one in found]
+        others = [one for one in readings if one.key != key and one.unknown_names()]
+        if not others or any(value is one.value and one.objects for one in readings):
             return
-        names = [
-            name
-            for one in own
-            for fields in (one.of_root, one.lost, *one.unknown.values())
-            for name in fields
-        ]
-        kept: set[str] = set()
-        if names:
-            with suppress(ValueError):
-                kept = {
-                    name for part in _parts(json.loads(stored)) if isinstance(part, dict) for name in part
-                }
-        if lost := [name for name in names if name not in kept]:
-            raise _could_lose(lost[0])
+        document = None
+        with suppress(ValueError):
+            document = json.loads(stored)
+        similar = [one for one in others if isinstance(document, dict) and set(document) in one.forms]
+        if absent := _absent([name for one in similar for name in one.unknown_names()], stored):
+            _warn(
+                f"This value lacks the stored field {absent[0]}, which the transaction has read from another "
+                "key and its model does not know. To move a value with all its fields, modify the object "
+                "that was read and put that, instead of a copy."
+            )
 
     def forget(self, key: bytes) -> None:
         """Let the next value of a deleted key start afresh. The objects that were read keep their fields."""
         self._by_key.setdefault(b"", []).extend(self._by_key.pop(key, ()))
+
+
+def _variants(model: Any, value: Any, plain: str, completed: str) -> Iterator[tuple[Any, str, str]]:
+    """Yield a value's type with its two texts, or the types and texts of the objects in a bare container."""
+    if model not in (dict, *_COLLECTIONS):
+        yield model, plain, completed
+        return
+    documents = [json.loads(text) for text in (plain, completed)]
+    columns = (one.values() if isinstance(one, dict) else one for one in (value, *documents))
+    for part, before, after in zip(*columns, strict=False):
+        if before != after:
+            yield from _variants(type(part), part, json.dumps(before), json.dumps(after))
+
+
+def _absent(names: list[str], stored: bytes) -> list[str]:
+    """Return the names that a value does not have at any depth."""
+    present: set[str] = set()
+    if names:
+        with suppress(ValueError):
+            present = {name for part in _parts(json.loads(stored)) if isinstance(part, dict) for name in part}
+    return [name for name in names if name not in present]
 
 
 def _could_lose(name: str) -> ValueError:

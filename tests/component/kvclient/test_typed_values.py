@@ -353,7 +353,6 @@ async def test_update_refuses_a_key_that_a_typed_dict_does_not_declare(
     assert (await kv.get("k")).json() == stored
 
 
-@pytest.mark.filterwarnings("ignore:This write moves the stored field Row")
 async def test_other_dicts_and_open_typed_dicts_take_any_key(kv: kvclient.AsyncClient) -> None:
     await kv.put_many({"shelf": Shelf(1, [{"name": "tea"}], {"Row": "a"}), "open": TEA}, as_json=True)
     await kv.update("open", OpenProduct, lambda product: product.update(colour="red"))
@@ -809,12 +808,35 @@ class Customer(BaseModel, alias_generator=to_camel):
     main_card: SavedCard
 
 
-@pytest.mark.filterwarnings("ignore:This write moves")
-async def test_value_can_be_updated_after_a_patch_with_a_dump(kv: kvclient.AsyncClient) -> None:
+async def test_patch_with_a_dump_is_stored_under_the_aliases(kv: kvclient.AsyncClient) -> None:
     await kv.put("k", json={"mainCard": {"cardNumber": "1"}})
     await kv.update("k", Customer, lambda old: old.model_copy(update={"main_card": {"card_number": "2"}}))
-    await kv.update("k", Customer, lambda _: None)
     assert (await kv.get("k")).json() == {"mainCard": {"cardNumber": "2"}}
+
+
+async def test_field_is_not_written_under_both_of_its_names(kv: kvclient.AsyncClient) -> None:
+    with pytest.raises(InvalidArgument, match="both savedCards and saved_cards"):
+        await kv.put("k", json=OpenWallet.model_validate({"savedCards": [], "saved_cards": []}))
+
+
+@dataclass
+class Box:
+    weight_grams: int
+
+
+class Consignment(BaseModel, alias_generator=to_camel):
+    box: Box
+
+    @computed_field
+    @property
+    def total_price(self) -> int:
+        return 2 * self.box.weight_grams
+
+
+async def test_aliases_apply_to_nested_dataclasses_and_computed_fields(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json={"box": {"weightGrams": 1, "colour": "red"}, "totalPrice": 2})
+    await kv.update("k", Consignment, lambda old: setattr(old.box, "weight_grams", 5))
+    assert (await kv.get("k")).json() == {"box": {"weightGrams": 5, "colour": "red"}, "totalPrice": 10}
 
 
 class PrefersPythonName(BaseModel):
@@ -1016,7 +1038,10 @@ async def test_transaction_keeps_the_newer_fields_of_what_it_has_decoded(kv: kvc
         t.put("moved", json=items[1])
         t.put("list", json=[Item("oil"), *items][::-1])
         assert type(pickle.loads(pickle.dumps(await t.get("unrelated")))) is kvclient.Value
-        with pytest.warns(RuntimeWarning, match="newer Item"):
+        with (
+            pytest.warns(RuntimeWarning, match="newer Item"),
+            pytest.warns(RuntimeWarning, match="lacks the stored field price"),  # It could be a copy.
+        ):
             t.put("unrelated", json=Item("oil"))
     oil = {"name": "oil", "count": 1}
     assert [item.json() async for item in kv.range()] == [{**TEA, "count": 2}, [JAM, TEA, oil], JAM, oil]
@@ -1070,6 +1095,77 @@ async def test_validators_may_move_a_default_and_the_keys_of_a_dict(kv: kvclient
     await kv.put("k", json={"flags": [{"name": False}], "labels": {"A": "x"}})
     await kv.update("k", Catalogue, lambda catalogue: setattr(catalogue.flags[0], "title", True))
     assert (await kv.get("k")).json() == {"flags": [{"title": True}], "labels": {"a": "x"}}
+
+
+class Recent(BaseModel):
+    viewed: Annotated[list[Item], AfterValidator(lambda items: items[-2:])] = []
+    counts: Annotated[
+        dict[str, int], AfterValidator(lambda old: {key: n for key, n in old.items() if n})
+    ] = {}
+
+
+@pytest.mark.filterwarnings("error")
+async def test_validators_may_remove_the_elements_of_a_collection(kv: kvclient.AsyncClient) -> None:
+    def view(recent: Recent) -> None:
+        recent.viewed.append(Item("oil"))
+        recent.counts["oil"] = 0
+
+    await kv.put("k", json={"viewed": [TEA, TEA, TEA], "counts": {"tea": 0}})
+    for _ in range(3):
+        await kv.update("k", Recent, view)
+    assert (await kv.get("k")).json(Recent) == Recent(viewed=[Item("oil"), Item("oil")])
+
+
+class MigratedUpper(Migrated):
+    title: Annotated[str, AfterValidator(str.upper)]
+
+
+@pytest.mark.parametrize("old", ["OLD", "old"])
+async def test_validator_may_change_the_content_that_it_moves(kv: kvclient.AsyncClient, old: str) -> None:
+    await kv.put("k", json=[{"name": old}])
+    with pytest.warns(RuntimeWarning, match="moves the stored field name"):
+        await kv.update("k", list[MigratedUpper], lambda items: setattr(items[0], "title", "NEW"))
+    assert (await kv.get("k")).json() == [{"title": "NEW"}]
+
+
+class Overridden(BaseModel):
+    title: str
+
+    @model_validator(mode="before")
+    @classmethod
+    def copy_name(cls, data: Any) -> Any:
+        return {**data, "title": data["name"]} if "name" in data else data
+
+
+@pytest.mark.parametrize("target", ["k", "other"])
+async def test_write_fails_if_a_kept_field_would_undo_it(kv: kvclient.AsyncClient, target: str) -> None:
+    await kv.put("k", json=[{"name": "old"}])
+    async with kv.transaction() as t:
+        items = (await t.get("k")).json(list[Overridden])
+        items[0].title = "new"
+        with pytest.raises(InvalidArgument, match=r"name.*would override"):
+            t.put(target, json=items)
+
+
+async def test_stamp_does_not_keep_update_from_keeping_a_newer_field(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json={"email": "a", "age": 3})
+    await kv.update("k", Stamped, lambda _: None)
+    assert (await kv.get("k")).json()["age"] == 3
+
+
+@pytest.mark.parametrize("copy", [replace, asdict])
+async def test_copy_under_another_key_warns_if_it_lacks_a_newer_field(
+    kv: kvclient.AsyncClient, copy: Any
+) -> None:
+    await kv.put_many({"tea": TEA, "oil": Item("oil")}, as_json=True)
+    async with kv.transaction() as t:
+        tea, oil = [(await t.get(key)).json(Item) for key in ("tea", "oil")]
+        with warnings.catch_warnings(action="error"):
+            t.put("oil", json=copy(oil))
+            t.put("other-oil", json=oil)
+            t.put("log", json={"name": "tea"})
+        with pytest.warns(RuntimeWarning, match="lacks the stored field"):
+            t.put("other-tea", json=copy(tea))
 
 
 async def test_update_writes_nothing_if_the_new_value_is_invalid(kv: kvclient.AsyncClient) -> None:
