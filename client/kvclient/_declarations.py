@@ -51,8 +51,10 @@ class Declarations:
     def __init__(self, schema: Any) -> None:
         self._definitions = {found["ref"]: found for found in schema.get("definitions", ())}
         self._by_schema: dict[int, Declaration] = {}
-        self.hides_errors = False
-        """True if the type has a constructor or a fallback that keeps unknown fields from being reported."""
+        self.has_constructor = False
+        """True if a model has its own `__init__`, which keeps unknown fields from being reported."""
+        self.omits_invalid = False
+        """True if the type skips invalid parts, as `OnErrorOmit` does, and so hides their unknown fields."""
         self.misread: list[tuple[Declaration, Alias]] = []
         """The declared names that a write would remove, or that would hide what it has written."""
         self._pending: list[tuple[Declaration, dict[str, Any]]] = []
@@ -102,7 +104,7 @@ class Declarations:
                         found.labels |= {tag, getattr(tag, "value", tag)}
                         yield found
             case {"type": str()}:
-                self.hides_errors |= schema.get("on_error", "raise") != "raise"
+                self.omits_invalid |= schema.get("on_error", "raise") != "raise"
                 yield from self._find([schema[key] for key in schema if key not in _NOT_VALIDATED], followed)
             case list() | tuple():
                 for part in schema:
@@ -122,7 +124,7 @@ class Declarations:
         declared = Declaration(kind.__name__, dict if schema["type"] == "typed-dict" else kind, is_lossy)
         declared.labels.add(declared.name)
         self._by_schema[id(schema)] = declared
-        self.hides_errors |= schema.get("custom_init", False)
+        self.has_constructor |= schema.get("custom_init", False)
 
         for found in body.get("computed_fields", ()):
             declared.derived |= {found["property_name"], found.get("alias", found["property_name"])}

@@ -45,6 +45,7 @@ _MISMATCH_ERRORS = ("missing", "literal_error")
 _BYTES_ADVICE = 'set both ser_json_bytes and val_json_bytes to "base64" in its configuration'
 _PROBLEMS_SHOWN = 3
 _COLLECTIONS = (list, tuple, set, frozenset, deque)
+_BARE_CONTAINERS = (dict, *_COLLECTIONS)
 
 
 @lru_cache(maxsize=1_024)
@@ -121,8 +122,9 @@ def _strict_errors(model: Any, text: bytes | str) -> list[tuple[str, Path]]:
 def _round_trip_errors(model: Any, text: bytes | str) -> list[tuple[str, Path]]:
     """Approximate `_strict_errors` by the names that a round trip loses. Their places are not known."""
     value, stored = _validate(model, text), json.loads(text)
-    lost = _lost_fields(model, value, stored, _dump(model, value), set())
-    moved = _moved_names(model, stored, lost)
+    written = _dump(model, value)
+    lost = _lost_fields(model, value, stored, written)
+    moved = _moved_names(model, stored, written, lost)
     return [(_UNKNOWN_FIELD_ERRORS[0], (field.name,)) for field in lost if field.name not in moved]
 
 
@@ -138,9 +140,12 @@ def decode(key: bytes, value: bytes, model: Any) -> Any:
     plain dict, such as the result of `model_dump()`, and it does not know what its caller has read.
     """
     decoded = _decode(key, value, model)
-    skipped = {}
+    skipped, duplicates = {}, []
     with suppress(Exception):  # The check runs the application's validators again, and must not fail a read.
         skipped = _skipped(model, value)
+        duplicates = _duplicates(model, decoded, value)
+    if duplicates:
+        _warn(f"This read may be stale, because {_has_both(duplicates[0])}.")
     for owner, names in skipped.items():
         # Several members of a union can fit one object, but only the chosen one has skipped anything.
         if any(type(part) is owner.kind for part in _parts(decoded)):
@@ -153,13 +158,28 @@ def decode(key: bytes, value: bytes, model: Any) -> Any:
     return decoded
 
 
+def _duplicates(model: Any, value: Any, text: bytes) -> list[Alias]:
+    """Return the fields that a stored value has under both their own and their Python names."""
+    aliases = (alias for found in _declarations(model).with_python_names for alias in found.python_names)
+    if not any(all(f'"{name}"'.encode() in text for name in alias) for alias in aliases):
+        return []  # Searching the text spares most reads the walk.
+    return _without_python_names(model, value, json.loads(text))[2]
+
+
+def _has_both(alias: Alias) -> str:
+    return (
+        f"the stored value has both {alias.written} and {alias.name}, which its model reads as one field. "
+        f"Stop the programs that write {alias.name}, and then merge the two with update(key, dict, change)"
+    )
+
+
 def _skipped(model: Any, text: bytes) -> dict[Declaration, list[str]]:
     """Return the stored fields that each class skips without being configured to."""
     declarations = _declarations(model)
     if not declarations.is_lossy:
         return {}
     errors = _strict_errors(model, text)
-    if not errors and declarations.hides_errors:
+    if not errors and (declarations.has_constructor or declarations.omits_invalid):
         errors = _round_trip_errors(model, text)
     if not errors:
         return {}
@@ -202,7 +222,8 @@ def _serialize(value: Any, model: Any) -> Any:
     kind = get_origin(model) or model
     if isinstance(kind, type) and _is_model(kind) and not isinstance(value, kind):
         raise ValueError(f"it is not a valid {_name(model)}, but a {type(value).__name__}")
-    if misread := _declarations(model).misread:
+    models = _classes(value) if model in _BARE_CONTAINERS else [model]
+    if misread := [one for declared in models for one in _declarations(declared).misread]:
         owner, alias = misread[0]
         raise ValueError(
             f"{owner.name} reads a field from {alias.name}, but writes it to {alias.written}, so a write "
@@ -222,7 +243,9 @@ def _serialize(value: Any, model: Any) -> Any:
     if loss := _loss(value, read_back, model, text):
         raise ValueError(f"{_name(model)} would not be read back as it is: {loss}")
     # A dict in place of an object, as a patch with `model_copy` leaves it, still has the Python names.
-    for alias in _replace_python_names(model, read_back, document)[1]:
+    document, _, duplicates = _without_python_names(model, read_back, document)
+    if duplicates:
+        alias = duplicates[0]
         raise ValueError(f"it has both {alias.written} and {alias.name}, which are one field; remove one")
     return document
 
@@ -417,25 +440,32 @@ class _Reading:
         self.of_root: dict[str, Any] = {}
         document = json.loads(stored)
         flagged = _unknown_names(model, stored)
-        collected: set[Any] = set()
         # pydantic 2.14 raises AttributeError for a dataclass with slots: findings/pydantic_extra_on_slots.sh.
         with suppress(AttributeError, pydantic.ValidationError):
             self.value = _validate(model, stored, extra="allow") if flagged else self.value
-            collected = flagged
         self.objects = [part for part in _parts(self.value) if is_typed(part)]
         """All objects as they were read. This list keeps their ids from being reused."""
         self.unknown = {id(part): found for part in self.objects if (found := _take_extra(part, flagged))}
         written = _dump(model, self.value)
-        self.forms = [set(written), set(_members(type(self.value)))] if isinstance(written, dict) else []
-        """The outermost names of a copy of the value, with and without aliases."""
+        self.forms = [
+            frozenset(names)
+            for part, place in _places(self.value, written)
+            if isinstance(place, dict) and (part is self.value or id(part) in self.unknown)
+            for names in (place, _members(type(part)) or place)
+        ]
+        """The names in a copy of the value or of an object with unknown fields, with and without aliases."""
         _attach(self.value, written, self.unknown)
         self.of_root = self.unknown.pop(id(self.value), {})
-        renamed, self.duplicates = _replace_python_names(model, self.value, document)
-        lost = _lost_fields(model, self.value, document, written, collected)
+        document, renamed, self.duplicates = _without_python_names(model, self.value, document)
+        lost = _lost_fields(model, self.value, document, written)
         declarations = _declarations(model)
         # A name that the type reads but leaves in place is a fallback. A constructor hides which those are.
         fallbacks = flagged | {alias.name for _, alias in declarations.misread}
-        moved = set() if declarations.hides_errors else _moved_names(model, document, lost) - fallbacks
+        moved = (
+            set()
+            if declarations.has_constructor
+            else _moved_names(model, document, written, lost) - fallbacks
+        )
         self.moved = [alias.name for alias in renamed] + sorted(moved)
         """The stored names whose contents a write puts under other names."""
         kept = [field for field in lost if field.name not in moved]
@@ -448,16 +478,19 @@ class _Reading:
         return [name for fields in (self.of_root, self.lost, *self.unknown.values()) for name in fields]
 
 
-def _replace_python_names(model: Any, value: Any, document: Any) -> tuple[list[Alias], list[Alias]]:
+def _without_python_names(model: Any, value: Any, original: Any) -> tuple[Any, list[Alias], list[Alias]]:
     """Give the fields that a value's document has under their Python names the names that the type writes.
 
     Returns:
-        The renamed fields, and those that the document has under both names, which remain as they are.
+        The new document, its renamed fields, and those that it has under both names, which remain.
     """
+    if not (classes := _declarations(model).with_python_names):
+        return original, [], []
     renamed, duplicates = [], []
-    classes = _declarations(model).with_python_names
+    text = json.dumps(original)
+    document = json.loads(text)
     # The walk enters a field only after it has been renamed, and so finds the names inside it too.
-    for part, place in _places(value, document) if classes else ():
+    for part, place in _places(value, document):
         # A nested TypedDict is indistinguishable from other dicts.
         if not isinstance(place, dict) or not (part is value or is_typed(part)):
             continue
@@ -468,7 +501,12 @@ def _replace_python_names(model: Any, value: Any, document: Any) -> tuple[list[A
                 renamed.append(alias)
                 for name in list(place):  # `_places` relies on the order of a dataclass's fields.
                     place[alias.written if name == alias.name else name] = place.pop(name)
-    return renamed, duplicates
+    # The walk pairs the wrong objects in a list that a validator sorts or trims, so the result is verified.
+    with suppress(pydantic.ValidationError):
+        texts = (text, json.dumps(document)) if renamed else ()
+        if len({json.dumps(_dump(model, _validate(model, one))) for one in texts}) == 1:
+            return document, renamed, duplicates
+    return original, [], duplicates
 
 
 def _take_extra(instance: Any, names: set[Any]) -> dict[str, Any]:
@@ -523,7 +561,9 @@ def _places(value: Any, document: Any) -> Iterator[tuple[Any, Any]]:
                 alias = getattr(described.get(name), "serialization_alias", None)
                 yield from _places(getattr(value, name, None), document.get(alias or name))
     elif isinstance(value, dict) and isinstance(document, dict):
-        inner = zip(value.values(), document.values(), strict=False)
+        # The order of a TypedDict can differ. Only the order identifies keys that serialization converts.
+        places = map(document.get, value) if value.keys() <= document.keys() else document.values()
+        inner = zip(value.values(), places, strict=False)
     elif isinstance(value, _COLLECTIONS) and isinstance(document, list):
         inner = zip(value, document, strict=False)
     for part, place in inner:
@@ -551,62 +591,78 @@ class _LostField(NamedTuple):
     """True if its class has a field of this name, but does not write it."""
 
 
-def _by_path(document: Any) -> dict[Path, list[Any]]:
-    """Group the parts of a document by their paths. A path omits indices, because validators sort lists."""
-    found = defaultdict(list)
-    pending: deque[tuple[Path, Any]] = deque([((), document)])
-    while pending:
-        path, part = pending.popleft()
-        if isinstance(part, list):
-            pending += ((path, element) for element in part)
-        elif part is not None:
-            found[path].append(part)
-            pending += (((*path, name), part[name]) for name in (part if isinstance(part, dict) else ()))
-    return found
+def _elements(parts: list[Any]) -> list[Any]:
+    """Return the parts of a document without nulls, and with the elements of each list in its place."""
+    return [
+        element
+        for part in parts
+        for element in (_elements(part) if isinstance(part, list) else [part])
+        if element is not None
+    ]
 
 
-def _lost_fields(model: Any, value: Any, stored: Any, written: Any, collected: set[Any]) -> list[_LostField]:
+def _by_name(parts: list[Any]) -> dict[str, list[Any]]:
+    """Return the contents that the dicts among the parts of a document have under each name."""
+    contents = defaultdict(list)
+    for part in parts:
+        for name in part if isinstance(part, dict) else ():
+            contents[name].append(part[name])
+    return contents
+
+
+def _lost_fields(model: Any, value: Any, stored: Any, written: Any) -> list[_LostField]:
     """Return the stored fields that are missing from the objects in `written`, which is the value's document.
 
-    The elements of a list and the keys of a plain dict are no fields. Validators may remove or change them.
-    The unknown fields in `collected` stay with their objects, and so may vanish with a removed element.
+    Validators may sort, change and remove the elements of a list and the keys of a plain dict, so this
+    function compares all objects at one path together. An element that pydantic omits as invalid is a loss.
     """
     lost = []
-    new = _by_path(written)
+    declarations = _declarations(model)
     parts: dict[int, Any] = {}
-    for path, found in _by_path(stored).items():
-        places = [place for place in found if isinstance(place, dict)]
-        targets = new.get(path, [])
-        missing = Counter(name for place in places for name in place)
-        missing -= Counter(name for target in targets if isinstance(target, dict) for name in target)
-        if not missing:
+    pending = [([stored], [written])]
+    while pending:
+        places, targets = map(_elements, pending.pop())
+        places = [place for place in places if isinstance(place, dict)]
+        old, new = _by_name(places), _by_name(targets)
+        pending += [(old[name], new[name]) for name in old if name in new and _has_dict(old[name])]
+        if not (missing := [name for name in old if len(old[name]) > len(new.get(name, ()))]):
             continue
         parts = parts or {id(place): part for part, place in _places(value, written)}
-        removed = len(places) - len(targets) if all(is_typed(parts.get(id(one))) for one in targets) else 0
-        declared = [(one, _declarations(model).names_of(parts.get(id(one)), one)) for one in targets]
+        declared = [(one, declarations.names_of(parts.get(id(one)), one)) for one in targets]
         objects = [
             (one if isinstance(one, dict) else {}, names) for one, names in declared if names is not None
         ]
-        for name, count in missing.items():
+        if not objects:  # The keys of a plain dict may have changed their notation.
+            added = [content for name in new if name not in old for content in new[name]]
+            pending += [([content for name in missing for content in old[name]], added)] if added else []
+        for name in missing:
             lacking = [names for target, names in objects if name not in target]
-            if lacking and not (name in collected and count <= removed):
-                is_declared = any(name in names for names in lacking)
+            if lacking or declarations.omits_invalid:
+                is_declared = not lacking or any(name in names for names in lacking)
                 lost += [_LostField(name, place, is_declared) for place in places if name in place]
     return lost
 
 
-def _moved_names(model: Any, stored: Any, lost: list[_LostField]) -> set[str]:
-    """Return the names of the lost fields whose contents a validator passes to other fields.
+def _has_dict(parts: list[Any]) -> bool:
+    return any(isinstance(part, dict) for part in _elements(parts))
+
+
+def _moved_names(model: Any, stored: Any, written: Any, lost: list[_LostField]) -> set[str]:
+    """Return the names of the lost fields whose whole contents a validator passes to other fields.
 
     Equal contents would not prove a move, because an unknown field can equal a default. This function
     therefore replaces each content for a moment, and checks whether that changes the value.
     """
+    if not lost:
+        return set()
     moved = set()
-    text = json.dumps(stored) if lost else ""
+    text, present = json.dumps(stored), _names(written)
     for name in {field.name for field in lost} - {field.name for field in lost if field.is_declared}:
         originals = [(field.place, field.place[name]) for field in lost if field.name == name]
-        for place, _ in originals:
-            place[name] = "another content"
+        if not _names([content for _, content in originals]) <= present:
+            continue
+        for place, content in originals:
+            place[name] = _other_than(content)
         variant = json.dumps(stored)
         for place, content in originals:
             place[name] = content
@@ -616,6 +672,17 @@ def _moved_names(model: Any, stored: Any, lost: list[_LostField]) -> set[str]:
         except Exception:  # A validator can raise anything for a content that it reads and does not expect.
             moved.add(name)
     return moved
+
+
+def _other_than(content: Any) -> Any:
+    if isinstance(content, bool):
+        return not content
+    return content + 1 if isinstance(content, int | float) else "another content"
+
+
+def _names(document: Any) -> set[str]:
+    """Return the names in a document, at any depth."""
+    return {name for part in _parts(document) if isinstance(part, dict) for name in part}
 
 
 def lossy_class(document: Any) -> str:
@@ -675,12 +742,7 @@ class Readings:
             source = next((one for one in own if any(id(part) in objects for part in one.objects)), own[-1])
             lost += source.lost
             if source.duplicates:
-                alias = source.duplicates[0]
-                raise ValueError(
-                    f"the stored value has both {alias.written} and {alias.name}, which its model reads as "
-                    f"one field. Stop the programs that write {alias.name}, and then merge the two with "
-                    "update(key, dict, change)"
-                )
+                raise ValueError(_has_both(source.duplicates[0]))
         if own and source.unknown:
             read = {id(part) for reading in readings for part in reading.objects}
             new = [part for part in objects.values() if id(part) not in read and part is not value]
@@ -740,10 +802,10 @@ class Readings:
         others = [one for one in readings if one.key != key and one.unknown_names()]
         if not others or any(value is one.value and one.objects for one in readings):
             return
-        document = None
+        forms: set[frozenset[str]] = set()
         with suppress(ValueError):
-            document = json.loads(stored)
-        similar = [one for one in others if isinstance(document, dict) and set(document) in one.forms]
+            forms = {frozenset(part) for part in _parts(json.loads(stored)) if isinstance(part, dict)}
+        similar = [one for one in others if forms.intersection(one.forms)]
         if absent := _absent([name for one in similar for name in one.unknown_names()], stored):
             _warn(
                 f"This value lacks the stored field {absent[0]}, which the transaction has read from another "
@@ -758,7 +820,7 @@ class Readings:
 
 def _variants(model: Any, value: Any, plain: str, completed: str) -> Iterator[tuple[Any, str, str]]:
     """Yield a value's type with its two texts, or the types and texts of the objects in a bare container."""
-    if model not in (dict, *_COLLECTIONS):
+    if model not in _BARE_CONTAINERS:
         yield model, plain, completed
         return
     documents = [json.loads(text) for text in (plain, completed)]
@@ -773,7 +835,7 @@ def _absent(names: list[str], stored: bytes) -> list[str]:
     present: set[str] = set()
     if names:
         with suppress(ValueError):
-            present = {name for part in _parts(json.loads(stored)) if isinstance(part, dict) for name in part}
+            present = _names(json.loads(stored))
     return [name for name in names if name not in present]
 
 

@@ -857,6 +857,12 @@ async def test_update_fails_if_a_field_is_stored_under_both_of_its_names(
     assert (await kv.get("k")).json() == {"cardNumber": "1", "card_number": "2"}
 
 
+async def test_read_warns_if_a_field_is_stored_under_both_of_its_names(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json={"savedCards": [], "dailyLimit": "1", "daily_limit": "2"})
+    with pytest.warns(RuntimeWarning, match="both dailyLimit and daily_limit"):
+        (await kv.get("k")).json(OpenWallet)
+
+
 @pytest.mark.filterwarnings("error")
 async def test_copy_of_a_value_with_python_names_has_each_field_once(kv: kvclient.AsyncClient) -> None:
     await kv.put("k", json={"saved_cards": [{"card_number": "1"}], "daily_limit": 5, "bank": "b"})
@@ -1110,10 +1116,108 @@ async def test_validators_may_remove_the_elements_of_a_collection(kv: kvclient.A
         recent.viewed.append(Item("oil"))
         recent.counts["oil"] = 0
 
-    await kv.put("k", json={"viewed": [TEA, TEA, TEA], "counts": {"tea": 0}})
+    await kv.put("k", json={"viewed": [Item("tea")] * 3, "counts": {"tea": 0}})
     for _ in range(3):
         await kv.update("k", Recent, view)
     assert (await kv.get("k")).json(Recent) == Recent(viewed=[Item("oil"), Item("oil")])
+
+
+class Incoming(BaseModel):
+    time: int
+    sender: str = Field(alias="from")
+
+
+class Outgoing(BaseModel):
+    time: int
+    sender: str
+    is_sent: bool
+
+
+class Mailbox(BaseModel):
+    mails: Annotated[list[Incoming | Outgoing], AfterValidator(lambda old: sorted(old, key=lambda m: m.time))]
+
+
+async def test_sorted_list_does_not_give_an_object_the_aliases_of_another(kv: kvclient.AsyncClient) -> None:
+    sent, received = {"time": 2, "sender": "a", "is_sent": True}, {"time": 1, "from": "b"}
+    await kv.put("k", json={"mails": [sent]})
+    for change in (lambda box: box.mails.append(Incoming.model_validate(received)), lambda _: None):
+        with warnings.catch_warnings(action="error"):
+            await kv.update("k", Mailbox, change)
+        assert sent in (await kv.get("k")).json()["mails"]
+
+
+class Purchase(TypedDict, total=False):
+    card: SavedCard
+    details: dict[str, str]
+
+
+async def test_typed_dict_in_another_order_keeps_the_names_of_its_parts(kv: kvclient.AsyncClient) -> None:
+    details = {"card_number": "1", "cardNumber": "2"}
+    await kv.put("k", json={"details": details})
+    await kv.update("k", Purchase, lambda old: old.update(card=SavedCard(cardNumber="3")))
+    assert (await kv.get("k")).json() == {"details": details, "card": {"cardNumber": "3"}}
+
+
+class City(BaseModel):
+    city: str
+
+    @model_validator(mode="before")
+    @classmethod
+    def flatten(cls, data: Any) -> Any:
+        return {"city": data["address"]["city"]} if "address" in data else data
+
+
+REBUILT = AfterValidator(lambda items: [Item(item.name) for item in items if item.count])
+
+
+@pytest.mark.parametrize(
+    ("model", "stored"),
+    [
+        (dict[datetime, Slotted], {"2020-01-02T00:00:00+00:00": TEA}),
+        (Annotated[list[Item], REBUILT], [TEA, {"name": "oil", "count": 0}]),
+        (list[OnErrorOmit[Opened]], [{"kind": "opened"}, {"kind": "newer"}]),
+        (list[City], [{"address": {"city": "Oslo", "street": "Storgata"}}]),
+    ],
+)
+async def test_update_fails_if_a_changed_collection_or_a_move_hides_a_loss(
+    kv: kvclient.AsyncClient, model: Any, stored: Any
+) -> None:
+    await kv.put("k", json=stored)
+    with pytest.raises(InvalidArgument, match="could lose the stored field"):
+        await kv.update("k", model, lambda _: None)
+
+
+async def test_transaction_does_not_write_a_list_of_read_only_models(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json=[{"time": 1}])
+    async with kv.transaction() as t:
+        visits = (await t.get("k")).json(list[Visit])
+        with pytest.raises(InvalidArgument, match="from ts, but writes it to time"):
+            t.put("k", json=visits)
+
+
+class Versioned(BaseModel):
+    is_active: bool
+
+    @model_validator(mode="before")
+    @classmethod
+    def migrate(cls, data: Any) -> Any:
+        assert data.pop("version", 1) < 5
+        return {"is_active": bool(data["enabled"])} if "enabled" in data else data
+
+
+async def test_field_that_a_validator_only_checks_has_not_moved(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json={"version": 1, "enabled": True})
+    with pytest.warns(RuntimeWarning, match="moves the stored field enabled"):
+        await kv.update("k", Versioned, lambda old: setattr(old, "is_active", False))
+    assert (await kv.get("k")).json() == {"version": 1, "is_active": False}
+
+
+async def test_copies_of_nested_objects_under_another_key_warn(kv: kvclient.AsyncClient) -> None:
+    await kv.put("cart", json=[TEA])
+    async with kv.transaction() as t:
+        items = (await t.get("cart")).json(list[Item])
+        with pytest.warns(RuntimeWarning, match="lacks the stored field price"):
+            t.put("order", json={"lines": [replace(item) for item in items]})
 
 
 class MigratedUpper(Migrated):
