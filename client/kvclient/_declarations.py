@@ -37,6 +37,8 @@ class Declaration:
     """The outermost classes in each field, under each name of that field."""
     written: set[str] = field(default_factory=set)
     """The names of its fields in a document."""
+    required: set[str] = field(default_factory=set)
+    """The names that each document of a TypedDict has."""
     python_names: list[Alias] = field(default_factory=list)
     """The names that `model_dump()` gives to the fields that have an alias."""
     derived: set[str | int] = field(default_factory=set)
@@ -62,6 +64,7 @@ class Declarations:
         while self._pending:  # Recursion would limit the number of classes that can refer to each other.
             self._add_fields(*self._pending.pop())
         self.is_lossy = any(found.is_lossy for found in self._by_schema.values())
+        self.written = {name for found in self._by_schema.values() for name in found.written}
         self.with_python_names = [found for found in self._by_schema.values() if found.python_names]
 
     def names_of(self, part: Any, place: Any) -> set[str] | None:
@@ -69,7 +72,9 @@ class Declarations:
         classes = [found for found in self._by_schema.values() if type(part) is found.kind]
         if isinstance(part, dict) and isinstance(place, dict):
             # Only its keys tell a TypedDict from other dicts.
-            if not (classes := [found for found in classes if place.keys() <= found.written]):
+            if not (
+                classes := [found for found in classes if found.required <= place.keys() <= found.written]
+            ):
                 return None
         return {name for found in classes for name in found.written}
 
@@ -139,6 +144,7 @@ class Declarations:
     def _add_fields(self, declared: Declaration, fields: dict[str, Any]) -> None:
         written = {name: found.get("serialization_alias", name) for name, found in fields.items()}
         taken = declared.written = set(written.values())
+        declared.required = {written[name] for name, found in fields.items() if found.get("required")}
         for name, found in fields.items():
             inner = list(dict.fromkeys(self._find(found["schema"])))
             own = (written[name],)

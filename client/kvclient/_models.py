@@ -84,9 +84,16 @@ def _outline(document: Any) -> list[str]:
     return [type(part).__name__ if isinstance(part, dict | list) else repr(part) for part in _parts(document)]
 
 
+def _meaning(model: Any, text: str) -> Counter[str]:
+    """Return the contents and the names in the value that a text gives, without their order."""
+    document = _dump(model, _validate(model, text))
+    names = [repr(sorted(part)) for part in _parts(document) if isinstance(part, dict)]
+    return Counter(_outline(document) + names)
+
+
 def _changes_meaning(model: Any, text: str, variant: str) -> bool:
     """Return True if two texts give different values, apart from parts that differ at each read."""
-    before, other, after = (_contents(model, _validate(model, one)) for one in (text, variant, text))
+    before, other, after = (_meaning(model, one) for one in (text, variant, text))
     return other != before if before == after else bool((before & after) - other)
 
 
@@ -468,10 +475,15 @@ class _Reading:
         )
         self.moved = [alias.name for alias in renamed] + sorted(moved)
         """The stored names whose contents a write puts under other names."""
-        kept = [field for field in lost if field.name not in moved]
-        self.of_root |= {field.name: document[field.name] for field in kept if field.place is document}
-        self.lost = [field.name for field in kept if field.place is not document]
+        roots = (found for found in declarations.with_python_names if type(self.value) is found.kind)
+        python_names = {alias.name for found in roots for alias in found.python_names}
+        self.lost: list[str] = []
         """The names of the unknown fields whose objects could not be identified."""
+        for field in (field for field in lost if field.name not in moved):
+            if field.place is document and field.name not in python_names:
+                self.of_root[field.name] = document[field.name]
+            else:
+                self.lost.append(field.name)
 
     def unknown_names(self) -> list[str]:
         """Return the names of all stored fields that the type does not know."""
@@ -503,8 +515,7 @@ def _without_python_names(model: Any, value: Any, original: Any) -> tuple[Any, l
                     place[alias.written if name == alias.name else name] = place.pop(name)
     # The walk pairs the wrong objects in a list that a validator sorts or trims, so the result is verified.
     with suppress(pydantic.ValidationError):
-        texts = (text, json.dumps(document)) if renamed else ()
-        if len({json.dumps(_dump(model, _validate(model, one))) for one in texts}) == 1:
+        if renamed and not _changes_meaning(model, text, json.dumps(document)):
             return document, renamed, duplicates
     return original, [], duplicates
 
@@ -564,8 +575,8 @@ def _places(value: Any, document: Any) -> Iterator[tuple[Any, Any]]:
         # The order of a TypedDict can differ. Only the order identifies keys that serialization converts.
         places = map(document.get, value) if value.keys() <= document.keys() else document.values()
         inner = zip(value.values(), places, strict=False)
-    elif isinstance(value, _COLLECTIONS) and isinstance(document, list):
-        inner = zip(value, document, strict=False)
+    elif isinstance(value, _COLLECTIONS) and isinstance(document, list) and len(value) == len(document):
+        inner = zip(value, document, strict=True)
     for part, place in inner:
         yield from _places(part, place)
 
@@ -637,7 +648,8 @@ def _lost_fields(model: Any, value: Any, stored: Any, written: Any) -> list[_Los
             pending += [([content for name in missing for content in old[name]], added)] if added else []
         for name in missing:
             lacking = [names for target, names in objects if name not in target]
-            if lacking or declarations.omits_invalid:
+            is_trimmed = len(old[name]) - len(new.get(name, ())) <= len(places) - len(targets)
+            if (lacking and not (is_trimmed and name in declarations.written)) or declarations.omits_invalid:
                 is_declared = not lacking or any(name in names for names in lacking)
                 lost += [_LostField(name, place, is_declared) for place in places if name in place]
     return lost

@@ -808,6 +808,17 @@ class Customer(BaseModel, alias_generator=to_camel):
     main_card: SavedCard
 
 
+class NumberedCustomer(Customer):
+    number: uuid.UUID = Field(default_factory=uuid.uuid4)
+
+
+async def test_random_default_does_not_keep_a_field_under_its_python_name(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json={"main_card": {"card_number": "1"}})
+    with pytest.warns(RuntimeWarning, match="moves the stored field main_card"):
+        await kv.update("k", NumberedCustomer, lambda _: None)
+    assert (await kv.get("k")).json().keys() == {"mainCard", "number"}
+
+
 async def test_patch_with_a_dump_is_stored_under_the_aliases(kv: kvclient.AsyncClient) -> None:
     await kv.put("k", json={"mainCard": {"cardNumber": "1"}})
     await kv.update("k", Customer, lambda old: old.model_copy(update={"main_card": {"card_number": "2"}}))
@@ -1144,6 +1155,30 @@ async def test_sorted_list_does_not_give_an_object_the_aliases_of_another(kv: kv
         with warnings.catch_warnings(action="error"):
             await kv.update("k", Mailbox, change)
         assert sent in (await kv.get("k")).json()["mails"]
+
+
+class CamelMailbox(Mailbox, alias_generator=to_camel):
+    main_card: SavedCard
+
+
+async def test_python_name_that_cannot_be_replaced_is_not_kept_as_a_copy(kv: kvclient.AsyncClient) -> None:
+    mails = [{"time": 2, "sender": "a", "is_sent": True}, {"time": 1, "from": "b"}]
+    await kv.put("k", json={"mails": mails, "main_card": {"card_number": "1"}})
+    with pytest.raises(InvalidArgument, match="stored field main_card"):
+        await kv.update("k", CamelMailbox, lambda _: None)
+
+
+class Activity(Recent):
+    mails: Annotated[list[Incoming | Outgoing], AfterValidator(lambda mails: mails[-1:])]
+    product: Product
+
+
+@pytest.mark.filterwarnings("error")
+async def test_validators_may_trim_a_union_and_empty_a_dict(kv: kvclient.AsyncClient) -> None:
+    mails = [{"time": 2, "sender": "a", "is_sent": True}, {"time": 1, "from": "b"}]
+    await kv.put("k", json={"mails": mails, "counts": {"tea": 0}, "product": {"name": "tea"}})
+    await kv.update("k", Activity, lambda _: None)
+    assert (await kv.get("k")).json()["mails"] == mails[1:]
 
 
 class Purchase(TypedDict, total=False):
