@@ -38,13 +38,21 @@ class Declaration:
     written: set[str] = field(default_factory=set)
     """The names of its fields in a document."""
     required: set[str] = field(default_factory=set)
-    """The names that each document of a TypedDict has."""
+    """The names that each of its documents has."""
+    tags: dict[str, list[Any]] = field(default_factory=dict)
+    """The contents that each `Literal` field accepts."""
     python_names: list[Alias] = field(default_factory=list)
     """The names that `model_dump()` gives to the fields that have an alias."""
     derived: set[str | int] = field(default_factory=set)
     """The names of the fields that it computes. pydantic reports them as unknown."""
     labels: set[Any] = field(default_factory=set)
     """The steps that select it from a union in the path of an error: its name and its tags."""
+
+    def fits(self, place: dict[str, Any]) -> bool:
+        """Return True if an object of a document has the required names and the tags of this class."""
+        return self.required <= place.keys() and all(
+            place[name] in accepted for name, accepted in self.tags.items() if name in place
+        )
 
 
 class Declarations:
@@ -64,19 +72,23 @@ class Declarations:
         while self._pending:  # Recursion would limit the number of classes that can refer to each other.
             self._add_fields(*self._pending.pop())
         self.is_lossy = any(found.is_lossy for found in self._by_schema.values())
-        self.written = {name for found in self._by_schema.values() for name in found.written}
         self.with_python_names = [found for found in self._by_schema.values() if found.python_names]
 
-    def names_of(self, part: Any, place: Any) -> set[str] | None:
-        """Return the field names of an object whose document is `place`, or None if it is a plain dict."""
-        classes = [found for found in self._by_schema.values() if type(part) is found.kind]
+    def classes_of(self, part: Any, place: Any) -> tuple[Declaration, ...] | None:
+        """Return the possible classes of an object whose document is `place`, or None for a plain dict."""
+        classes = tuple(found for found in self._by_schema.values() if type(part) is found.kind)
         if isinstance(part, dict) and isinstance(place, dict):
-            # Only its keys tell a TypedDict from other dicts.
-            if not (
-                classes := [found for found in classes if found.required <= place.keys() <= found.written]
-            ):
-                return None
-        return {name for found in classes for name in found.written}
+            # Only its keys and its tags distinguish a TypedDict from other dicts.
+            return (
+                tuple(found for found in classes if place.keys() <= found.written and found.fits(place))
+                or None
+            )
+        return classes
+
+    def declares(self, name: str, places: list[dict[str, Any]]) -> bool:
+        """Return True if each of these objects that has the name fits a class with such a field."""
+        classes = [found for found in self._by_schema.values() if name in found.written]
+        return all(any(found.fits(place) for found in classes) for place in places if name in place)
 
     def skipped(self, unknown: Iterable[Path]) -> dict[Declaration, list[str]]:
         """Return the sorted names of the unknown fields that belong to each lossy class."""
@@ -144,8 +156,12 @@ class Declarations:
     def _add_fields(self, declared: Declaration, fields: dict[str, Any]) -> None:
         written = {name: found.get("serialization_alias", name) for name, found in fields.items()}
         taken = declared.written = set(written.values())
-        declared.required = {written[name] for name, found in fields.items() if found.get("required")}
         for name, found in fields.items():
+            has_default = found["schema"]["type"] == "default"
+            if found.get("required", not has_default):
+                declared.required.add(written[name])
+            if expected := (found["schema"]["schema"] if has_default else found["schema"]).get("expected"):
+                declared.tags[written[name]] = [getattr(tag, "value", tag) for tag in expected]
             inner = list(dict.fromkeys(self._find(found["schema"])))
             own = (written[name],)
             paths = list(dict.fromkeys([*_paths(found.get("validation_alias")), (name,)]))

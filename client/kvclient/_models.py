@@ -21,7 +21,7 @@ import warnings
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from itertools import product
 from typing import Any, NamedTuple, get_origin
 
@@ -421,7 +421,7 @@ def changed(value: Any, model: Any, change: Any) -> Any:
     if returned is None or returned is value:
         return value
     if isinstance(value, dict):
-        # The methods of a dict return anything, so a new value cannot be told from the result of `pop`.
+        # The methods of a dict return anything, so a new value looks like the result of `pop`.
         raise InvalidArgument(
             f"change: has returned a value of type {type(returned).__name__}, but a dict must be modified in "
             "place; call its methods, such as pop or setdefault, in a def that returns nothing"
@@ -622,41 +622,118 @@ def _by_name(parts: list[Any]) -> dict[str, list[Any]]:
 
 
 def _lost_fields(model: Any, value: Any, stored: Any, written: Any) -> list[_LostField]:
-    """Return the stored fields that are missing from the objects in `written`, which is the value's document.
+    """Return the stored fields that are missing from the objects in `written`, the value's document."""
+    return list(_Comparison(_declarations(model), value, written).lost([stored], [written]))
 
-    Validators may sort, change and remove the elements of a list and the keys of a plain dict, so this
-    function compares all objects at one path together. An element that pydantic omits as invalid is a loss.
-    """
-    lost = []
-    declarations = _declarations(model)
-    parts: dict[int, Any] = {}
-    pending = [([stored], [written])]
-    while pending:
-        places, targets = map(_elements, pending.pop())
-        places = [place for place in places if isinstance(place, dict)]
+
+class _Comparison:
+    """Finds the fields of a stored document that the document of its value lacks."""
+
+    def __init__(self, declarations: Declarations, value: Any, written: Any) -> None:
+        self._declarations = declarations
+        self._value = value
+        self._written = written
+
+    @cached_property
+    def _origins(self) -> dict[int, tuple[Any, Any]]:
+        """The result of `_places` by the `id` of each place, which the pair keeps from being reused."""
+        return {id(pair[1]): pair for pair in _places(self._value, self._written)}
+
+    def _part(self, target: Any) -> Any:
+        return self._origins.get(id(target), (None,))[0]
+
+    def _classes_of(self, target: Any) -> tuple[Declaration, ...] | None:
+        return self._declarations.classes_of(self._part(target), target)
+
+    def lost(self, places: list[Any], targets: list[Any]) -> Iterator[_LostField]:
+        """Compare all stored parts at one path with all written ones.
+
+        Positions mean nothing, because validators may sort, change and remove the elements of a list and the
+        keys of a plain dict.
+        """
+        if places == targets:
+            return
+        places, targets = _elements(places), _elements(targets)
+        yield from self._lost_in_strings(places, targets)
+        if places := [place for place in places if isinstance(place, dict)]:
+            for group in self._by_class(places, targets):
+                yield from self._lost_in_objects(*group)
+
+    def _by_class(self, places: list[Any], targets: list[Any]) -> list[tuple[list[Any], list[Any]]]:
+        """Separate the classes of a union, so that a default of one does not hide the loss of another.
+
+        The result is a single group if the class of a stored object is unclear.
+        """
+        groups: dict[tuple[Declaration, ...], tuple[list[Any], list[Any]]] = {}
+        for target in targets if len(targets) > 1 else ():
+            groups.setdefault(self._classes_of(target) or (), ([], []))[1].append(target)
+        if len(groups) < 2:
+            return [(places, targets)]
+        for place in places:
+            # pydantic also prefers the class that knows the most fields.
+            known = {
+                classes: len(place.keys() & found.written)
+                for classes in groups
+                for found in classes
+                if found.fits(place)
+            }
+            best = [classes for classes, count in known.items() if count == max(known.values())]
+            if len(best) != 1 or () in groups:
+                return [(places, targets)]
+            groups[best[0]][0].append(place)
+        return list(groups.values())
+
+    def _lost_in_objects(self, places: list[Any], targets: list[Any]) -> Iterator[_LostField]:
+        """Compare how many objects have each name. An element that pydantic omits as invalid is a loss."""
         old, new = _by_name(places), _by_name(targets)
-        pending += [(old[name], new[name]) for name in old if name in new and _has_dict(old[name])]
-        if not (missing := [name for name in old if len(old[name]) > len(new.get(name, ()))]):
-            continue
-        parts = parts or {id(place): part for part, place in _places(value, written)}
-        declared = [(one, declarations.names_of(parts.get(id(one)), one)) for one in targets]
-        objects = [
-            (one if isinstance(one, dict) else {}, names) for one, names in declared if names is not None
-        ]
-        if not objects:  # The keys of a plain dict may have changed their notation.
-            added = [content for name in new if name not in old for content in new[name]]
-            pending += [([content for name in missing for content in old[name]], added)] if added else []
-        for name in missing:
-            lacking = [names for target, names in objects if name not in target]
-            is_trimmed = len(old[name]) - len(new.get(name, ())) <= len(places) - len(targets)
-            if (lacking and not (is_trimmed and name in declarations.written)) or declarations.omits_invalid:
-                is_declared = not lacking or any(name in names for names in lacking)
-                lost += [_LostField(name, place, is_declared) for place in places if name in place]
-    return lost
+        if missing := [name for name in old if len(old[name]) > len(new.get(name, ()))]:
+            declared = [(one if isinstance(one, dict) else {}, self._classes_of(one)) for one in targets]
+            objects = [(target, classes) for target, classes in declared if classes is not None]
+            for name in missing:
+                lacking = [classes for target, classes in objects if name not in target]
+                is_trimmed = len(old[name]) - len(new.get(name, ())) <= len(places) - len(targets)
+                is_kept = not lacking or (is_trimmed and self._declarations.declares(name, places))
+                if not is_kept or self._declarations.omits_invalid:
+                    is_declared = not lacking or any(
+                        name in one.written for found in lacking for one in found
+                    )
+                    yield from (_LostField(name, place, is_declared) for place in places if name in place)
+            # The keys of a plain dict may have changed their notation.
+            if not objects and (added := [part for name in new if name not in old for part in new[name]]):
+                yield from self.lost([part for name in missing for part in old[name]], added)
+        for name in old:
+            if name in new:
+                yield from self.lost(old[name], new[name])
+
+    def _lost_in_strings(self, places: list[Any], targets: list[Any]) -> Iterator[_LostField]:
+        """Compare the documents inside the stored strings that the type parses, as `Json[Model]` does."""
+        if not (texts := [place for place in places if _embedded(place) is not None]):
+            return
+        parsed = [target for target in targets if not isinstance(target, str)]
+        unparsed = set()
+        for text in (target for target in targets if isinstance(target, str)):
+            part = self._part(text)
+            if (is_typed(part) or isinstance(part, _BARE_CONTAINERS)) and (
+                target := _embedded(text)
+            ) is not None:
+                self._origins |= {id(pair[1]): pair for pair in _places(part, target)}
+                parsed.append(target)
+            else:
+                unparsed.add(text)
+        inner = [_embedded(text) for text in texts if text not in unparsed]
+        # `_without_python_names` does not enter strings.
+        renamed = {
+            alias.name for found in self._declarations.with_python_names for alias in found.python_names
+        }
+        yield from (field for field in self.lost(inner, parsed) if field.name not in renamed)
 
 
-def _has_dict(parts: list[Any]) -> bool:
-    return any(isinstance(part, dict) for part in _elements(parts))
+def _embedded(part: Any) -> Any:
+    """Return the object or the array whose JSON text is `part`, or None."""
+    if isinstance(part, str) and part.lstrip().startswith(("{", "[")):
+        with suppress(ValueError, RecursionError):
+            return json.loads(part)
+    return None
 
 
 def _moved_names(model: Any, stored: Any, written: Any, lost: list[_LostField]) -> set[str]:
@@ -808,7 +885,7 @@ class Readings:
     def _warn_of_copy(self, key: bytes, value: Any, stored: bytes) -> None:
         """Warn if a value looks like one that was read from another key, but lacks its unknown fields.
 
-        A refusal would be wrong, because a copy cannot be told from a new value of the same class.
+        A refusal would be wrong, because a copy cannot be distinguished from a new value of the same class.
         """
         readings = [one for found in self._by_key.values() for one in found]
         others = [one for one in readings if one.key != key and one.unknown_names()]

@@ -12,6 +12,7 @@ import sys
 import uuid
 import warnings
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -24,12 +25,15 @@ from pydantic import (
     AliasChoices,
     AliasPath,
     BaseModel,
+    BeforeValidator,
     ConfigDict,
     Field,
+    Json,
     OnErrorOmit,
     RootModel,
     SecretStr,
     computed_field,
+    create_model,
     model_validator,
     with_config,
 )
@@ -1017,6 +1021,124 @@ async def test_default_of_another_object_does_not_hide_a_lost_field(kv: kvclient
     await kv.put("k", json={"item": {"name": "tea", "note": "fragile"}})
     with pytest.raises(InvalidArgument, match="stored field note"):
         await kv.update("k", Flagged, lambda _: None)
+
+
+class Named(TypedDict):
+    name: str
+
+
+@pytest.mark.parametrize("kind", [Named, Slotted, WithConstructor, Item])
+@pytest.mark.parametrize(
+    ("wrap", "encode"),
+    [
+        (lambda kind: Json[kind], json.dumps),
+        (lambda kind: Json[list[kind]], lambda part: json.dumps([part])),
+        (lambda kind: list[Json[kind]], lambda part: [json.dumps(part)]),
+        (lambda kind: Annotated[kind, BeforeValidator(lambda old: parsed(old))], json.dumps),
+    ],
+    ids=["object", "list", "elements", "validator"],
+)
+async def test_update_does_not_drop_a_newer_field_inside_a_json_string(
+    kv: kvclient.AsyncClient, kind: Any, wrap: Any, encode: Any
+) -> None:
+    model = create_model("Envelope", body=(wrap(kind), ...), tries=(int, 0))
+    await kv.put("known", json={"body": encode({"name": "tea"})})
+    await kv.put("newer", json={"body": encode({"name": "tea", "price": 3})})
+    await kv.update("known", model, lambda envelope: setattr(envelope, "tries", 1))
+    with suppress(InvalidArgument):  # The field can be kept if the validator returns a plain dataclass.
+        await kv.update("newer", model, lambda envelope: setattr(envelope, "tries", 1))
+    assert "price" in (await kv.get("newer")).text
+
+
+def parsed(content: Any) -> Any:
+    return json.loads(content) if isinstance(content, str) else content
+
+
+class Letter(BaseModel):
+    sender: Json[User]
+    headers: Json[dict[str, int]]
+    parts: list[Item | str]
+    raw: Annotated[str, AfterValidator(lambda text: json.dumps({"kept": json.loads(text)["kept"]}))]
+
+
+async def test_json_strings_may_change_their_notation(kv: kvclient.AsyncClient) -> None:
+    stored = {"sender": '{"full_name": "Ada"}', "headers": '{ "a": 1 }', "raw": '{"kept": 1, "other": 2}'}
+    await kv.put("k", json={**stored, "parts": [{"name": "tea"}, '{"text": 1}']})
+    await kv.update("k", Letter, lambda letter: letter.headers.clear())
+    assert json.loads((await kv.get("k")).json()["sender"])["fullName"] == "Ada"
+
+
+class Cat(BaseModel):
+    kind: Literal["cat"]
+    name: str = "Tom"
+
+
+@dataclass(slots=True)
+class SlottedDog:
+    kind: Literal["dog"]
+
+
+class DogWithConstructor(BaseModel):
+    kind: Literal["dog"]
+
+    def __init__(self, **fields: Any) -> None:
+        super().__init__(**fields)
+
+
+class DogWithFilter(BaseModel):
+    kind: Literal["dog"]
+
+    @model_validator(mode="before")
+    @classmethod
+    def keep_known(cls, data: Any) -> Any:
+        return {"kind": data["kind"]}
+
+
+@pytest.mark.parametrize("dog", [SlottedDog, DogWithConstructor, DogWithFilter])
+@pytest.mark.parametrize("name", ["Rex", "Tom", None])
+@pytest.mark.parametrize("cat", [{"kind": "cat"}, {"kind": "cat", "name": "Kit"}], ids=["default", "named"])
+@pytest.mark.parametrize(
+    "order",
+    [list, lambda pets: sorted(pets, key=lambda pet: pet.kind, reverse=True), lambda pets: pets[-2:]],
+    ids=["unchanged", "sorted", "trimmed"],
+)
+async def test_field_of_another_class_in_a_list_does_not_hide_a_lost_field(
+    kv: kvclient.AsyncClient, dog: Any, name: str | None, cat: Any, order: Any
+) -> None:
+    await kv.put("k", json=[cat, cat, {"kind": "dog", "name": name}])
+    model: Any = Annotated[list[Cat | dog], AfterValidator(lambda pets: order(pets))]
+    with pytest.raises(InvalidArgument, match="stored field name"):
+        await kv.update("k", model, lambda _: None)
+
+
+async def test_trimming_does_not_excuse_a_field_that_only_another_class_has(kv: kvclient.AsyncClient) -> None:
+    await kv.put("k", json=[{"kind": "dog"}, {"kind": "dog", "name": "Rex"}])
+    model: Any = Annotated[list[Cat | SlottedDog], AfterValidator(lambda pets: pets[-1:])]
+    with pytest.raises(InvalidArgument, match="stored field name"):
+        await kv.update("k", model, lambda _: None)
+
+
+class RenamedCat(Cat):
+    name: Annotated[str, AfterValidator(lambda _: "Tom")]
+
+
+class Switch(BaseModel):
+    is_on: bool
+
+
+@pytest.mark.parametrize(
+    ("element", "stored"),
+    [
+        (RenamedCat | SlottedDog, [{"kind": "dog"}, {"kind": "cat", "name": "Tom"}]),
+        (Slotted | Switch, [{"is_on": True}, {"is_on": False}, {"name": "a"}, {"name": "b"}]),
+    ],
+    ids=["overwritten-field", "no-common-field"],
+)
+async def test_validators_may_reorder_a_union(kv: kvclient.AsyncClient, element: Any, stored: Any) -> None:
+    await kv.put("k", json=stored)
+    model: Any = Annotated[list[element], AfterValidator(lambda parts: sorted(parts, key=repr))]
+    await kv.update("k", model, lambda _: None)
+    assert (await kv.get("k")).json() == sorted(stored, key=lambda part: ("name" not in part, str(part)))
 
 
 class FallbackInConstructor(BaseModel):
