@@ -352,7 +352,10 @@ def _loss(value: Any, read_back: Any, model: Any, text: str) -> str:
     if _drifts(read_back, model, text):
         return "a validator changes it at each read; convert the data before you create the model"
     if (unread := _unknown_names(model, text)) and _contents(model, read_back) != _contents(model, value):
-        return f"it writes {', '.join(sorted(map(str, unread)))}, but does not read that; avoid init=False"
+        return (
+            f"it writes {', '.join(sorted(map(str, unread)))}, but does not read that; avoid init=False in a "
+            'dataclass, and give a TypedDict pydantic\'s extra="allow"'
+        )
     return ""
 
 
@@ -654,6 +657,14 @@ class _Comparison:
         if places == targets:
             return
         places, targets = _elements(places), _elements(targets)
+        if not any(isinstance(place, dict) or _embedded(place) for place in places):
+            return
+        if not self._declarations.omits_invalid and _is_selection(places, targets):
+            return
+        # Plain data that is unchanged says nothing about the objects beside it.
+        plain = [target for target in targets if not self._classes_of(target)] if targets[1:] else []
+        unchanged = _texts(plain) & _texts(places) if plain else Counter()
+        places, targets = _without(places, unchanged), _without(targets, unchanged)
         yield from self._lost_in_strings(places, targets)
         if places := [place for place in places if isinstance(place, dict)]:
             for group in self._by_class(places, targets):
@@ -709,23 +720,63 @@ class _Comparison:
         """Compare the documents inside the stored strings that the type parses, as `Json[Model]` does."""
         if not (texts := [place for place in places if _embedded(place) is not None]):
             return
-        parsed = [target for target in targets if not isinstance(target, str)]
-        unparsed = set()
-        for text in (target for target in targets if isinstance(target, str)):
-            part = self._part(text)
-            if (is_typed(part) or isinstance(part, _BARE_CONTAINERS)) and (
-                target := _embedded(text)
-            ) is not None:
-                self._origins |= {id(pair[1]): pair for pair in _places(part, target)}
+        parsed = []
+        for target in targets:
+            part = self._part(target)
+            if not isinstance(target, str):
                 parsed.append(target)
-            else:
-                unparsed.add(text)
-        inner = [_embedded(text) for text in texts if text not in unparsed]
+            elif (is_typed(part) or isinstance(part, _BARE_CONTAINERS)) and (
+                inner := _embedded(target)
+            ) is not None:
+                self._origins |= {id(pair[1]): pair for pair in _places(part, inner)}
+                parsed.append(inner)
+        wrapped = {part for part in _parts(parsed) if isinstance(part, str)}
         # `_without_python_names` does not enter strings.
-        renamed = {
-            alias.name for found in self._declarations.with_python_names for alias in found.python_names
-        }
-        yield from (field for field in self.lost(inner, parsed) if field.name not in renamed)
+        aliases = (alias for found in self._declarations.with_python_names for alias in found.python_names)
+        present = _names(parsed)
+        renamed = {alias.name for alias in aliases if alias.written in present}
+        lost = self.lost([_embedded(text) for text in texts if text not in wrapped], parsed)
+        yield from (field for field in lost if field.name not in renamed)
+
+
+def _text(part: Any) -> str:
+    return json.dumps(part, sort_keys=True)
+
+
+def _texts(parts: list[Any]) -> Counter[str]:
+    return Counter(map(_text, parts))
+
+
+def _without(parts: list[Any], texts: Counter[str]) -> list[Any]:
+    """Return the parts of a document without those that have these texts, as often as each is counted."""
+    if not texts:
+        return parts
+    remaining, left = [], texts.copy()
+    for part, text in zip(parts, map(_text, parts), strict=True):
+        left[text] -= 1
+        if left[text] < 0:
+            remaining.append(part)
+    return remaining
+
+
+def _is_selection(places: list[Any], targets: list[Any]) -> bool:
+    """Return True if a validator has removed some stored elements, and has left the others as they are."""
+    if len(places) <= len(targets):
+        return False
+    removed = _without(places, _texts(targets))
+    # An element that has lost a field can equal an older one, which was removed in its stead.
+    return len(removed) == len(places) - len(targets) and not any(
+        place != target and _contains(place, target) for place in removed for target in targets
+    )
+
+
+def _contains(place: Any, target: Any) -> bool:
+    """Return True if removing fields from one part of a document can give another."""
+    if isinstance(place, dict) and isinstance(target, dict):
+        return all(name in place and _contains(place[name], target[name]) for name in target)
+    if isinstance(place, list) and isinstance(target, list):
+        return len(place) == len(target) and all(map(_contains, place, target, strict=True))
+    return bool(place == target)
 
 
 def _embedded(part: Any) -> Any:

@@ -1118,6 +1118,55 @@ async def test_trimming_does_not_excuse_a_field_that_only_another_class_has(kv: 
         await kv.update("k", model, lambda _: None)
 
 
+class Message(BaseModel):
+    content: str | list[Item] | dict[str, int]
+
+
+class Chat(BaseModel):
+    messages: Annotated[list[Message], AfterValidator(lambda messages: messages[-3:])] = []
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("other", ["hello", [Item("jam")], {"count": 2}])
+@pytest.mark.parametrize("first", ['{"degrees": 1}', [Item("tea")], {"degrees": 1}])
+async def test_capped_list_may_lose_its_only_element_of_one_shape(
+    kv: kvclient.AsyncClient, first: Any, other: Any
+) -> None:
+    await kv.put("k", json=Chat(messages=[Message(content=first)]))
+    for _ in range(5):
+        await kv.update("k", Chat, lambda chat: chat.messages.append(Message(content=other)))
+    assert (await kv.get("k")).json(Chat) == Chat(messages=[Message(content=other)] * 3)
+
+
+class Signed(BaseModel):
+    body: Json[Named]
+    author: User
+
+
+@pytest.mark.parametrize(
+    ("model", "stored"),
+    [
+        (list[Cat | dict[str, Any]], [{"kind": "cat", "name": "Kit", "age": 1}, {"kind": "fish", "age": 2}]),
+        (list[Cat | SlottedDog | str], [{"kind": "cat"}, {"kind": "dog", "name": "Rex"}, "fish"]),
+        (Signed, {"body": '{"name": "a", "full_name": "b"}', "author": {"fullName": "c"}}),
+    ],
+    ids=["dict", "string", "python-name"],
+)
+async def test_neighbour_of_another_type_does_not_hide_a_lost_field(
+    kv: kvclient.AsyncClient, model: Any, stored: Any
+) -> None:
+    await kv.put("k", json=stored)
+    with pytest.raises(InvalidArgument, match="could lose the stored field"):
+        await kv.update("k", model, lambda _: None)
+
+
+async def test_validator_may_wrap_a_json_string_in_an_object(kv: kvclient.AsyncClient) -> None:
+    wrap = BeforeValidator(lambda old: {"name": old} if isinstance(old, str) else old)
+    await kv.put("k", json=['{"error": 1}'])
+    await kv.update("k", list[Annotated[Slotted, wrap]], lambda _: None)
+    assert (await kv.get("k")).json() == [{"name": '{"error": 1}'}]
+
+
 class RenamedCat(Cat):
     name: Annotated[str, AfterValidator(lambda _: "Tom")]
 
