@@ -44,6 +44,8 @@ _UNKNOWN_FIELD_ERRORS = ("extra_forbidden", "unexpected_keyword_argument")
 _MISMATCH_ERRORS = ("missing", "literal_error")
 _BYTES_ADVICE = 'set both ser_json_bytes and val_json_bytes to "base64" in its configuration'
 _PROBLEMS_SHOWN = 3
+_REMOVED_ELEMENTS_MAX = 100
+"""Keeps `_is_selection` from taking quadratic time. Beyond it, the stricter comparison by names decides."""
 _COLLECTIONS = (list, tuple, set, frozenset, deque)
 _BARE_CONTAINERS = (dict, *_COLLECTIONS)
 
@@ -760,8 +762,8 @@ def _without(parts: list[Any], texts: Counter[str]) -> list[Any]:
 
 
 def _is_selection(places: list[Any], targets: list[Any]) -> bool:
-    """Return True if a validator has removed some stored elements, and has left the others as they are."""
-    if len(places) <= len(targets):
+    """Return True if a validator has removed a few stored elements, and has left the others as they are."""
+    if not 0 < len(places) - len(targets) <= _REMOVED_ELEMENTS_MAX:
         return False
     removed = _without(places, _texts(targets))
     # An element that has lost a field can equal an older one, which was removed in its stead.
